@@ -5,7 +5,7 @@ use std::fmt;
 use ratelimit_client::{ConnectError, Error};
 use ratelimit_cluster::overview::PollError;
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_server::output_file::OutputError;
+use ratelimit_server::cli::output_file::OutputError;
 
 use crate::output::{self, StdoutError};
 

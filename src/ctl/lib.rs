@@ -28,7 +28,7 @@ mod watch;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use ratelimit_server::pages;
+use ratelimit_server::cli::pages;
 
 use crate::connect::{Connector, block_on};
 use crate::error::{CliError, EXIT_CODES_HELP, Exit};

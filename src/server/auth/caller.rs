@@ -13,8 +13,8 @@ use ratelimit_transport::tls::{RemoteIdentity, certificate_name};
 
 use super::error::{AccessError, log_refusal};
 use super::permission::Permission;
-use crate::per_host::caller_of;
-use crate::secret::SecretHash;
+use super::secret::SecretHash;
+use crate::admission::per_host::caller_of;
 
 /// Policy names in errors come from the caller, and are cut to this many characters.
 const MAX_QUOTED_CHARS: usize = 128;

@@ -5,10 +5,13 @@
 //! 2. Before anything is counted, it names the [`Permission`] that the request needs.
 //! 3. [`Caller::authorize`] decides. Only a client's pause has one more condition: the dispatcher
 //!    caps or refuses it according to the policy's `max_pause`.
+//!
+//! [`secret`] compares tokens in constant time.
 
 mod caller;
 mod error;
 mod permission;
+pub(crate) mod secret;
 mod tokens;
 
 pub(crate) use self::caller::Caller;

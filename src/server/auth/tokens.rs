@@ -10,7 +10,7 @@ use ratelimit_core::types::{BearerToken, TokenRole};
 
 use super::caller::{Caller, Credential, Identity, Principal};
 use super::error::{AccessError, log_refusal};
-use crate::secret::SecretHash;
+use super::secret::SecretHash;
 
 /// A bearer token and what it permits.
 #[derive(Debug, Clone)]

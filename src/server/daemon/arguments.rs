@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, Args, Parser, Subcommand};
 use ratelimit_config::{LogFormat, NodeFlags, parse_listen_address};
 
-use crate::output_file::ReplaceArgs;
-use crate::pages::{Completions, Man};
+use crate::cli::output_file::ReplaceArgs;
+use crate::cli::pages::{Completions, Man};
 
 /// Run a node of the distributed rate limiter
 #[derive(Debug, Parser)]

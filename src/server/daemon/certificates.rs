@@ -16,7 +16,7 @@ use ratelimit_transport::atomic_file::IfExists;
 use ratelimit_transport::certs::{CertificateAuthority, keep_copy};
 use ratelimit_transport::tls::Credentials;
 
-use crate::data_dir_owner;
+use crate::cli::data_dir_owner;
 
 /// Generates a CA and one certificate per role in `dir`, valid for `hosts` and loopback.
 pub(crate) fn generate(dir: &Path, hosts: &[String]) -> anyhow::Result<()> {

@@ -25,10 +25,10 @@ use tokio::net::TcpStream;
 use tokio::time::sleep;
 use toml_writer::ToTomlValue as _;
 
+use crate::cli::progress::{FormingProgress, describe_remaining_slots};
 use crate::daemon::arguments::Dev;
 use crate::daemon::first_steps::{connect_address, new_token};
 use crate::daemon::{certificates, systemd};
-use crate::progress::{FormingProgress, describe_remaining_slots};
 
 /// The default HTTP port is the QUIC port plus this.
 const HTTP_PORT_OFFSET: u16 = 80;

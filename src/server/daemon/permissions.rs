@@ -16,10 +16,10 @@ use rustix::fs::Access;
 use rustix::io::Errno;
 use rustix::process::{getegid, geteuid};
 
+use crate::cli::data_dir_owner::describe_user;
 use crate::daemon::arguments::{Command, Start};
 use crate::daemon::config_file;
 use crate::daemon::first_steps::{absolute, quote};
-use crate::data_dir_owner::describe_user;
 
 /// What a node reads from its certificate directory.
 const CERTIFICATE_FILES: [&str; 3] = ["ca.pem", "node.pem", "node.key"];

@@ -15,7 +15,7 @@ use ratelimit_core::runtime::containment::Contained;
 use ratelimit_core::types::{MonoTime, Role};
 
 use super::Dispatcher;
-use crate::activity::CheckOutcome;
+use super::activity::CheckOutcome;
 use crate::admission::Admission;
 use crate::auth::Permission;
 

@@ -11,7 +11,11 @@
 //! HTTP and gRPC call [`Dispatcher::decide`] and [`Dispatcher::command`], which wait for the result.
 //! QUIC streams and Redis connections go on reading, so they start checks and collect the results
 //! later.
+//!
+//! [`backend`] is the interface to the limiter, and [`activity`] records outcomes and latencies.
 
+pub(crate) mod activity;
+pub(crate) mod backend;
 mod checks;
 mod command;
 mod provisional;
@@ -40,15 +44,15 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 
+use self::activity::{ActivityRecorder, CheckOutcome, CheckPolicies, Frontend};
+use self::backend::{Backend, MetricsSource};
 pub(crate) use self::checks::{
     CheckBatch, CheckTerms, LateTask, MAX_WAIT_FOR_BATCH, PartialResults,
 };
 pub(crate) use self::command::{contain_command, start_command};
 pub(crate) use self::provisional::start_provisional;
-use super::activity::{ActivityRecorder, CheckOutcome, CheckPolicies, Frontend};
 use super::admission::{Admission, OVERLOADED, ServerLimits};
 use super::auth::{AccessError, Caller, Permission};
-use super::backend::{Backend, MetricsSource};
 use super::shutdown::ShutdownSignal;
 
 /// How often a request that waits to be admitted looks for room.

@@ -14,7 +14,7 @@ use tonic::{Code, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use crate::dispatch::Dispatcher;
-use crate::long_key::shorten;
+use crate::frontend::long_key::shorten;
 
 /// Enough for a thousand checks with the longest keys and policy names.
 pub(super) const MAX_MESSAGE_BYTES: usize = 1 << 20;

@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use tonic::Status;
 
 use super::call::MAX_MESSAGE_BYTES;
-use crate::long_key::escape_invalid_utf8;
+use crate::frontend::long_key::escape_invalid_utf8;
 
 /// An integer or an enum, which protobuf's JSON mapping allows in both forms.
 #[derive(Debug, Deserialize)]

@@ -38,11 +38,11 @@ pub(crate) use self::envoy::{EnvoyCounters, describe, is_envoy_call, refuse_as_o
 use self::gateway::gateway_error;
 use self::health::HealthService;
 pub(crate) use self::health::ReadyState;
-use super::activity::Frontend;
+use super::admission::per_host::{PerHostQuota, QuotaPermit};
 use super::auth::{AccessError, Authenticator};
 use super::dispatch::Dispatcher;
-use super::per_host::{PerHostQuota, QuotaPermit};
-use super::tcp::RemoteAddress;
+use super::dispatch::activity::Frontend;
+use super::frontend::tcp::RemoteAddress;
 
 /// A health check request contains only a service name.
 const MAX_HEALTH_MESSAGE_BYTES: usize = 4096;

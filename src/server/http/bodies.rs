@@ -19,7 +19,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use strum::VariantArray;
 
-use crate::openapi::exclusive_variants;
+use crate::frontend::openapi::exclusive_variants;
 
 pub(super) const DEFAULT_COST: u64 = 1;
 

@@ -2,9 +2,9 @@
 //!
 //! A connection is closed when it has been idle, or has left a response unread, for the idle
 //! timeout. It is closed immediately when its host exceeds its quota of unread bytes or cancelled
-//! requests. Until it has shown a token, the bounds of [`preauth`](crate::preauth) replace these
-//! quotas. On shutdown the node waits for its own handlers, but not for a client that does not
-//! read.
+//! requests. Until it has shown a token, the bounds of [`preauth`](crate::admission::preauth)
+//! replace these quotas. On shutdown the node waits for its own handlers, but not for a client that
+//! does not read.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -44,11 +44,11 @@ use super::request::{HttpLimits, MAX_HEAD_BYTES};
 use super::routes::HttpService;
 use super::streams::{REQUEST_OVERHEAD_BYTES, StreamLimiter, StreamPermit};
 use crate::admission::Admission;
+use crate::admission::per_host::{PerHostQuota, QuotaPermit};
+use crate::admission::preauth::{OverBudget, PreAuth};
 use crate::dispatch::Dispatcher;
-use crate::per_host::{PerHostQuota, QuotaPermit};
-use crate::preauth::{OverBudget, PreAuth};
+use crate::frontend::tcp::RemoteAddress;
 use crate::shutdown::{ShutdownSignal, log_panic};
-use crate::tcp::RemoteAddress;
 
 /// Concurrent streams per HTTP/2 connection. Each waits for one commit, which allows about 100,000
 /// grants per second.

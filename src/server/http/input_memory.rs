@@ -2,7 +2,7 @@
 //! what it buffers, so this assumes the worst.
 
 use super::streams::HEADER_OVERHEAD_BYTES;
-use crate::preauth::ALLOWANCE_BYTES;
+use crate::admission::preauth::ALLOWANCE_BYTES;
 
 /// How an HTTP/2 connection starts (RFC 9113, section 3.4).
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";

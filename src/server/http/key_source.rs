@@ -18,7 +18,7 @@ use ratelimit_engine::clock::mono_now;
 use super::problem::{ApiError, Problem};
 use super::request::{HeaderLookup as _, bad_request, truncate};
 use crate::dispatch::Dispatcher;
-use crate::long_key::{escape_invalid_utf8, shorten};
+use crate::frontend::long_key::{escape_invalid_utf8, shorten};
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 

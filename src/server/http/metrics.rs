@@ -30,10 +30,10 @@ use super::health::{StatusProbe, StatusSnapshot};
 use super::openapi::RestOperation as _;
 use super::problem::{ApiError, HttpCounters, Problem};
 use super::routes::Routes;
-use crate::activity::{Frontend, Tally};
 use crate::auth::refusals;
-use crate::backend::NodeMetrics;
 use crate::dispatch::Dispatcher;
+use crate::dispatch::activity::{Frontend, Tally};
+use crate::dispatch::backend::NodeMetrics;
 use crate::grpc::EnvoyCounters;
 
 /// The state of the `/metrics` handler.

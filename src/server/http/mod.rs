@@ -57,13 +57,13 @@ use self::request::{HttpLimits, MAX_TIMEOUT, truncate};
 use self::response::ResponseRenderer;
 use self::routes::{HttpService, RouteTable, Routes};
 use self::streams::StreamLimiter;
-use super::activity::Frontend;
+use super::admission::preauth::{self, PreAuth};
 use super::auth::Authenticator;
 use super::dispatch::Dispatcher;
+use super::dispatch::activity::Frontend;
+use super::frontend::tcp::{HandshakeFailed, TcpFrontend, TlsListener};
 use super::grpc::{self, EnvoyCounters, GrpcSetup};
-use super::preauth::{self, PreAuth};
 use super::shutdown::ShutdownSignal;
-use super::tcp::{HandshakeFailed, TcpFrontend, TlsListener};
 
 /// Served on both listeners, because load balancers probe the port that they send requests to.
 const PROBE_PATHS: [&str; 2] = ["/healthz", "/readyz"];

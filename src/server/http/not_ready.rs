@@ -21,7 +21,7 @@ use super::connection::Socket;
 use super::health;
 use super::problem::Problem;
 use super::request::MAX_HEAD_BYTES;
-use crate::tcp::{ACCEPT_BACKOFF, accept_tls};
+use crate::frontend::tcp::{ACCEPT_BACKOFF, accept_tls};
 
 const MAX_CONNECTIONS: usize = 64;
 

@@ -15,7 +15,7 @@ use super::bodies::{DEFAULT_COST, DenialBody, ProblemBody};
 use super::problem::{PROBLEM_JSON, Problem};
 use super::request::{MAX_TIMEOUT, Param};
 use super::routes::Route;
-use crate::openapi::{Document, JSON, Operation};
+use crate::frontend::openapi::{Document, JSON, Operation};
 
 pub(super) const PATH: &str = "/openapi.json";
 

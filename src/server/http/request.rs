@@ -17,7 +17,7 @@ use strum::{IntoStaticStr, VariantArray};
 use tokio::time::timeout;
 
 use super::problem::{ApiError, Problem};
-use crate::per_host::{PerHostQuota, QuotaPermit};
+use crate::admission::per_host::{PerHostQuota, QuotaPermit};
 
 /// The longest request head. Proxies forward their clients' cookies, and nginx accepts 32 KiB of
 /// headers, Envoy 60 KiB.

@@ -19,7 +19,7 @@ use super::api::RestApi;
 use super::api::checks::CheckOperation;
 use super::problem::Problem;
 use super::request::truncate;
-use crate::openapi::{Document, Operation};
+use crate::frontend::openapi::{Document, Operation};
 
 /// Routes by their path, in axum's syntax.
 pub(super) type RouteTable = BTreeMap<String, Route>;

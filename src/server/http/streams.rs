@@ -14,10 +14,10 @@ use super::api::checks::has_checks;
 use super::problem::ApiError;
 use super::request::HeaderLookup as _;
 use crate::admission::OVERLOADED;
+use crate::admission::per_host::{PerHostQuota, QuotaPermit};
 use crate::auth::{Authenticator, Caller};
 use crate::dispatch::Dispatcher;
 use crate::grpc::{is_envoy_call, refuse_as_overloaded};
-use crate::per_host::{PerHostQuota, QuotaPermit};
 
 /// The memory of an open request apart from its head and body: its task and the state of its stream.
 pub(super) const REQUEST_OVERHEAD_BYTES: usize = 8 * 1024;

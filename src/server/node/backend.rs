@@ -22,7 +22,7 @@ use ratelimit_engine::{
 };
 
 use super::certificates::Certificates;
-use crate::backend::{Backend, Guarded, MetricsSource, NodeMetrics};
+use crate::dispatch::backend::{Backend, Guarded, MetricsSource, NodeMetrics};
 
 /// The production [`Backend`]. Its parts are [`Guarded`], so that no method can call them outside a
 /// critical section.

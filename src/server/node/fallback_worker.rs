@@ -21,7 +21,7 @@ use super::activity::sample_activity;
 use super::backend::NodeBackend;
 use super::http::HttpHandle;
 use super::listener::{Listeners, ServeFn};
-use crate::backend::Backend as _;
+use crate::dispatch::backend::Backend as _;
 use crate::{Dispatcher, ShutdownSignal};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -9,7 +9,8 @@ use ratelimit_cluster::proxy::BoxedTask;
 use ratelimit_transport::endpoint::bind_tcp;
 use tokio::net::TcpListener;
 
-use crate::{Dispatcher, ShutdownSignal, TcpFrontend, tcp};
+use crate::frontend::tcp;
+use crate::{Dispatcher, ShutdownSignal, TcpFrontend};
 
 /// Serves one frontend on one socket until the signal fires. If several threads call it at once,
 /// they share the incoming connections.

@@ -17,8 +17,8 @@ use ratelimit_engine::{CheckMode, PendingDecision};
 
 use super::framing::{ResponseEncoder, encode_error};
 use super::pending::{PendingRequest, PendingResponses};
-use crate::activity::{CheckOutcome, CheckPolicies};
 use crate::auth::{Caller, Permission};
+use crate::dispatch::activity::{CheckOutcome, CheckPolicies};
 use crate::dispatch::{
     CheckBatch, CheckTerms, Dispatcher, MAX_WAIT_FOR_BATCH, PartialResults, start_command,
     start_provisional,

@@ -44,9 +44,9 @@ use self::framing::{FrameReadError, read_frame};
 use self::stream::{RequestStream, StreamEnd, serve_admin_stream};
 pub(crate) use self::uninitialized::{Standby, serve_uninitialized};
 use super::admission::Admit;
+use super::admission::per_host::ConnectionPermit;
 use super::auth::{AccessError, Caller, Permission, log_refusal};
 use super::dispatch::Dispatcher;
-use super::per_host::ConnectionPermit;
 use super::shutdown::{ShutdownSignal, log_panic};
 
 /// Time allowed after the drain for close frames to reach the clients. Most need a tenth of it, but

@@ -23,8 +23,8 @@ use tokio::time::sleep;
 
 use super::framing::{ResponseEncoder, encode_error};
 use super::long_requests::LongRequests;
-use crate::activity::{CheckOutcome, CheckPolicies};
 use crate::admission::Permit;
+use crate::dispatch::activity::{CheckOutcome, CheckPolicies};
 use crate::dispatch::{Dispatcher, LateTask, MAX_WAIT_FOR_BATCH, contain_command, poll_once};
 
 /// Long polls per stream. Clients use one, and each can produce a large response at any time.

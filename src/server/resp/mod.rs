@@ -40,12 +40,12 @@ use self::codec::{Parser, write_error, write_integer};
 use self::pending::PendingReplies;
 use self::pipeline::{BarrierCommand, NextStep, Pipeline, write_limiter_error};
 use self::session::RespSession;
-use super::activity::Frontend;
+use super::admission::preauth::{self, PreAuth};
 use super::auth::Authenticator;
+use super::dispatch::activity::Frontend;
 use super::dispatch::{Dispatcher, poll_once};
-use super::preauth::{self, PreAuth};
+use super::frontend::tcp::{TcpFrontend, TlsListener, write_responses};
 use super::shutdown::ShutdownSignal;
-use super::tcp::{TcpFrontend, TlsListener, write_responses};
 
 /// The protocol has no deadlines, and clients typically give up after a few seconds.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);

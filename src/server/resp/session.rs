@@ -10,8 +10,8 @@ use super::codec::{
     Arguments, RespVersion, write_array, write_bulk, write_empty_set, write_integer, write_map,
     write_null, write_simple,
 };
+use crate::auth::secret::SecretHash;
 use crate::auth::{AccessError, Authenticator, Caller, Permission, log_refusal};
-use crate::secret::SecretHash;
 
 /// Failed authentication attempts after which the connection is closed.
 const MAX_AUTH_FAILURES: u32 = 8;

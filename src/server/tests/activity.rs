@@ -9,8 +9,8 @@ use ratelimit_engine::{CheckMode, OWNER_UNREACHABLE};
 
 use super::*;
 use crate::Dispatcher;
-use crate::activity::{CheckOutcome, CheckPolicies, Frontend};
 use crate::admission::OVERLOADED;
+use crate::dispatch::activity::{CheckOutcome, CheckPolicies, Frontend};
 use crate::dispatch::poll_once;
 
 const LONG: Duration = Duration::from_secs(3600);

@@ -10,9 +10,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::*;
-use crate::activity::Frontend;
-use crate::preauth::PreAuth;
-use crate::tcp::write_responses;
+use crate::admission::preauth::PreAuth;
+use crate::dispatch::activity::Frontend;
+use crate::frontend::tcp::write_responses;
 use crate::{Dispatcher, ShutdownSignal};
 
 const LONG: Duration = Duration::from_secs(3600);

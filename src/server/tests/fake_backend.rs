@@ -31,7 +31,7 @@ use ratelimit_engine::{
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
-use crate::backend::{Backend, Guarded, MetricsSource, NodeMetrics};
+use crate::dispatch::backend::{Backend, Guarded, MetricsSource, NodeMetrics};
 
 /// How the fake answers the requests of one policy.
 #[derive(Debug, Clone, PartialEq, Eq)]

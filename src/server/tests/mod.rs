@@ -40,7 +40,8 @@ use tokio::task::JoinHandle;
 
 use self::fake_backend::{FakeBackend, Script};
 use super::auth::Caller;
-use super::{Dispatcher, QuicFrontend, ServerLimits, TcpFrontend, tcp};
+use super::{Dispatcher, QuicFrontend, ServerLimits, TcpFrontend};
+use crate::frontend::tcp;
 
 pub(crate) const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 

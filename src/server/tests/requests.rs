@@ -17,7 +17,7 @@ use ratelimit_transport::tls::Credentials;
 use super::fake_backend::{Script, decision};
 use super::{TestClient, TestNode, advance_ms, check, request, single_check};
 use crate::ServerLimits;
-use crate::activity::Frontend;
+use crate::dispatch::activity::Frontend;
 
 /// A reset that a client certificate permits.
 fn inline_reset(name: &'static str) -> RequestBody<'static> {

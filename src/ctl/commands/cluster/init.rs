@@ -6,7 +6,7 @@ use std::time::Duration;
 use ratelimit_client::{Admin, InitOutcome};
 use ratelimit_config::parse_duration;
 use ratelimit_engine::clock::mono_now;
-use ratelimit_server::progress::{FormingProgress, POLL_INTERVAL, describe_remaining_slots};
+use ratelimit_server::cli::progress::{FormingProgress, POLL_INTERVAL, describe_remaining_slots};
 use serde::Serialize;
 use tokio::time::sleep;
 

@@ -2,7 +2,7 @@
 
 use ratelimit_client::{Error, NodeCommand, NodeState, RingNode, RingStatus};
 use ratelimit_engine::clock::mono_now;
-use ratelimit_server::progress::{POLL_INTERVAL, StallDetector, clear_status, eprint_status};
+use ratelimit_server::cli::progress::{POLL_INTERVAL, StallDetector, clear_status, eprint_status};
 use strum::Display;
 use tokio::time::sleep;
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use ratelimit_core::api::OverrideFilter;
 use ratelimit_core::policy::OverrideLayer;
-use ratelimit_server::output_file::{FileKind, OutputFile, ReplaceArgs};
+use ratelimit_server::cli::output_file::{FileKind, OutputFile, ReplaceArgs};
 use serde::Serialize;
 
 use super::object::OverrideObject;

@@ -13,7 +13,7 @@ use ratelimit_core::api::Error;
 use ratelimit_core::policy::{KeyOverride, OverrideLayer, OverridePatch, PolicySet, ValidPatch};
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{BY_HASH, MAX_KEY_BYTES, StateId};
-use ratelimit_server::progress::{clear_status, eprint_status};
+use ratelimit_server::cli::progress::{clear_status, eprint_status};
 use serde::Serialize;
 
 use super::object::OverrideObject;

@@ -16,11 +16,11 @@ use rustix::process::Signal;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use self::history::{Call, Fault, FaultKind, History, Outcome};
+use crate::cli::output_file::{FileKind, OutputFile};
 use crate::daemon::arguments::{Demo, Dev};
 use crate::daemon::dev_cluster::{DevCluster, DevNode};
 use crate::daemon::first_steps::print;
 use crate::daemon::signals::{self, SignalListener};
-use crate::output_file::{FileKind, OutputFile};
 
 /// The exit code if the demo has failed or was interrupted. 1 means that a window was over.
 pub(crate) const NO_VERDICT: u8 = 2;

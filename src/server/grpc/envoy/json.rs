@@ -26,10 +26,10 @@ use super::messages::{
     self, Entry, Kind, RateLimitDescriptor, RateLimitOverride, RateLimitRequest, RateLimitResponse,
     Unit,
 };
+use crate::frontend::openapi::{Document, JSON};
 use crate::grpc::call::MAX_MESSAGE_BYTES;
 use crate::grpc::gateway::{GatewayError, NumberOrString, RawString, body_error, gateway_error};
 use crate::grpc::health::{ReadyState, is_ready};
-use crate::openapi::{Document, JSON};
 
 pub(super) const JSON_PATH: &str = "/json";
 const HEALTH_PATH: &str = "/healthcheck";

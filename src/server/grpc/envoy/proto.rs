@@ -17,8 +17,8 @@ use super::EnvoyService;
 use super::messages::{
     Entry, RateLimitDescriptor, RateLimitOverride, RateLimitRequest, RateLimitResponse,
 };
+use crate::frontend::long_key::escape_invalid_utf8;
 use crate::grpc::call::{codec, read_message};
-use crate::long_key::escape_invalid_utf8;
 
 pub(super) const PATH: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 

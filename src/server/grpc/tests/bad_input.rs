@@ -13,11 +13,11 @@ use tonic_health::pb::health_client::HealthClient;
 
 use super::TestNode;
 use crate::dispatch::poll_once;
+use crate::frontend::tcp::RemoteAddress;
 use crate::grpc::call::MAX_MESSAGE_BYTES;
 use crate::grpc::envoy::messages::Code as Over;
 use crate::grpc::envoy::tests::call_domain;
 use crate::grpc::{MAX_TOTAL_MESSAGE_BYTES, MessageLimiter};
-use crate::tcp::RemoteAddress;
 
 const LIMITS: &str = r#"
     [policy.all]

@@ -18,9 +18,9 @@ use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 
 use super::{EnvoyCounters, GrpcSetup, ReadyState, routes};
-use crate::activity::Frontend;
 use crate::auth::Authenticator;
 use crate::dispatch::Dispatcher;
+use crate::dispatch::activity::Frontend;
 use crate::testing::Server;
 
 /// A node, and its gRPC router served on a loopback port.

@@ -8,12 +8,12 @@ use ratelimit_core::api::charge_each;
 
 use super::checks::validate_charges;
 use super::{ApiRequest, ApiResult, RestApi};
+use crate::frontend::openapi::JSON;
 use crate::http::bodies::{ChargeBody, ChargeRequestBody, ChargesBody};
 use crate::http::openapi::{OUTAGE, RestOperation as _};
 use crate::http::problem::{Problem, json_response};
 use crate::http::request::{Param, parse_json};
 use crate::http::routes::Routes;
-use crate::openapi::JSON;
 
 /// `POST /v1/charge`.
 async fn charge(request: ApiRequest, body: Body) -> ApiResult {

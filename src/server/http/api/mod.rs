@@ -37,10 +37,10 @@ use super::request::{
 };
 use super::response::ResponseRenderer;
 use super::streams::StreamPermit;
+use crate::admission::per_host::PerHostQuota;
 use crate::auth::{Authenticator, Caller, Permission};
 use crate::dispatch::Dispatcher;
-use crate::per_host::PerHostQuota;
-use crate::tcp::RemoteAddress;
+use crate::frontend::tcp::RemoteAddress;
 
 type ApiResult = Result<Response, ApiError>;
 

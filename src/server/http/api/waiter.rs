@@ -9,12 +9,12 @@ use ratelimit_core::protocol::client::{CheckRequest, MAX_WAIT_MS, WireDecision};
 use ratelimit_core::protocol::error::{QueueScope, WireError};
 
 use super::{ApiRequest, ApiResult};
+use crate::admission::per_host::QuotaPermit;
 use crate::dispatch::Dispatcher;
 use crate::http::bodies::OpenReservation;
 use crate::http::problem::ApiError;
 use crate::http::request::{QueryParams, bad_request, query_or_body};
 use crate::http::response::{DecisionView, ResponseRenderer};
-use crate::per_host::QuotaPermit;
 
 /// The valid `wait_ms` and `waited_ms` of a request.
 #[derive(Debug, Clone, Copy)]

@@ -38,7 +38,7 @@ use super::response::json;
 use super::routes::Routes;
 use crate::auth::{Authenticator, Caller, Permission};
 use crate::dispatch::Dispatcher;
-use crate::tcp::RemoteAddress;
+use crate::frontend::tcp::RemoteAddress;
 
 /// How long the result of a poll answers all requests.
 const CACHE_TTL: Duration = Duration::from_secs(1);

@@ -40,7 +40,7 @@ use tokio::task::JoinHandle;
 
 use super::request::HttpLimits;
 use super::{HttpFrontend, HttpSettings};
-use crate::backend::NodeMetrics;
+use crate::dispatch::backend::NodeMetrics;
 use crate::tests::fake_backend::{FakeBackend, Script};
 use crate::tests::serve_on_loopback;
 use crate::{AccessToken, Authenticator, Dispatcher, ServerLimits, testing};

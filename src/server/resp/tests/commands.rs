@@ -4,7 +4,7 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_engine::OWNER_UNREACHABLE;
 
 use super::*;
-use crate::activity::Frontend;
+use crate::dispatch::activity::Frontend;
 
 /// Requests and their expected replies.
 #[rustfmt::skip]

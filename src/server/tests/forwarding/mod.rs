@@ -32,7 +32,7 @@ use tokio::task::JoinHandle;
 
 use super::fake_backend::{FakeBackend, Script, decision_for, welcome};
 use crate::auth::Caller;
-use crate::backend::Backend as _;
+use crate::dispatch::backend::Backend as _;
 use crate::{Dispatcher, QuicFrontend, ServerLimits};
 
 /// A timeout that no test reaches.

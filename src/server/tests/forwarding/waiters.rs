@@ -8,7 +8,7 @@ use ratelimit_core::protocol::error::QueueScope;
 use ratelimit_transport::endpoint::client_endpoint;
 
 use super::*;
-use crate::per_host::caller_of;
+use crate::admission::per_host::caller_of;
 use crate::tests::{TestClient, request as frame};
 
 const KEY: &str = "20:a";

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::builder::RangedU64ValueParser;
 use ratelimit_client::Routing;
 use ratelimit_config::parse_duration;
-use ratelimit_server::output_file::ReplaceArgs;
+use ratelimit_server::cli::output_file::ReplaceArgs;
 
 use super::keys::KeyDistribution;
 

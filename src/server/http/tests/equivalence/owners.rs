@@ -22,7 +22,7 @@ use ratelimit_engine::test_util::{evict_all, open_with_clock_on};
 use ratelimit_engine::{CheckMode, Engine, GrantTracker, OnEvicted, PendingDecision};
 use tokio::task::{LocalSet, yield_now};
 
-use crate::backend::{Backend, Guarded, MetricsSource, NodeMetrics};
+use crate::dispatch::backend::{Backend, Guarded, MetricsSource, NodeMetrics};
 use crate::tests::fake_backend::welcome;
 
 /// The node's own engine, and perhaps another node's.

@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep};
 
-use crate::per_host::{PerHostQuota, QuotaPermit, caller_of};
+use super::per_host::{PerHostQuota, QuotaPermit, caller_of};
 
 const MAX_CONNECTIONS: usize = 1024;
 

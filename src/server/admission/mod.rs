@@ -1,6 +1,12 @@
 //! Admission control: node-wide limits on connections, in-flight requests and unread responses.
 //!
 //! Usage is tracked by permits that release their share on drop, so no code path can leak it.
+//!
+//! [`per_host`] shares these limits fairly between hosts, and [`preauth`] bounds the connections
+//! that have not shown a token yet.
+
+pub(crate) mod per_host;
+pub(crate) mod preauth;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,8 +17,8 @@ use ratelimit_core::protocol::client::MAX_BATCH_SIZE;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::has_room;
 
-use super::per_host::{ConnectionLimiter, ConnectionPermit, PerHostQuota, QuotaPermit};
-use super::preauth::PreAuthLimiter;
+use self::per_host::{ConnectionLimiter, ConnectionPermit, PerHostQuota, QuotaPermit};
+use self::preauth::PreAuthLimiter;
 
 /// The error for a request that exceeds a limit. The retry delay spans a few commits or fsyncs.
 pub(crate) const OVERLOADED: WireError = WireError::Overloaded { retry_ms: 20 };

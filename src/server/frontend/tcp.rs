@@ -18,11 +18,11 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::admission::Admission;
-use super::auth::{AccessError, log_refusal};
-use super::dispatch::{Dispatcher, poll_once};
-use super::preauth::PreAuth;
-use super::shutdown::{ShutdownSignal, log_panic};
+use crate::admission::Admission;
+use crate::admission::preauth::PreAuth;
+use crate::auth::{AccessError, log_refusal};
+use crate::dispatch::{Dispatcher, poll_once};
+use crate::shutdown::{ShutdownSignal, log_panic};
 
 /// Pause after a failed `accept`, which usually means that the process is out of file descriptors.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -38,7 +38,7 @@ pub(crate) trait TcpFrontend: Send + Sync + 'static {
     }
 
     /// How long a new connection has to show its credentials, or `None` if it needs none. Until it
-    /// does, it is [bounded](crate::preauth).
+    /// does, it is [bounded](crate::admission::preauth).
     fn grace_period(&self) -> Option<Duration>;
 
     /// Serves one connection.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, Command, ValueHint};
 use clap_complete::Shell;
 
-use crate::output_file::{FileKind, OutputError, OutputFile, ReplaceArgs};
+use super::output_file::{FileKind, OutputError, OutputFile, ReplaceArgs};
 
 /// Print a shell completion script
 #[derive(Debug, Args)]
