@@ -35,7 +35,7 @@
 //! window. It has arrived at the key's owner, in a cluster with three replicas.
 //!
 //! 1. **Read.** hyper reads the request, and passes it to `RequestHandler::handle` in
-//!    `src/server/http/connection.rs`. `HttpService::call` in `src/server/http/routes.rs` sends
+//!    `src/server/http/connection.rs`. `HttpService::call` in `src/server/http/service.rs` sends
 //!    checks past the router.
 //! 2. **Parse and authorize.** `check_all` in `src/server/http/api/checks.rs` parses the JSON, and
 //!    asks `Caller::authorize` in `src/server/auth/caller.rs` about each policy. `decide` in

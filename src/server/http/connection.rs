@@ -41,7 +41,7 @@ use super::hang_up::{ReadAhead, WaitingFlag};
 use super::input_memory::InputMemory;
 use super::problem::{ApiError, HttpCounters};
 use super::request::{HttpLimits, MAX_HEAD_BYTES};
-use super::routes::HttpService;
+use super::service::HttpService;
 use super::streams::{REQUEST_OVERHEAD_BYTES, StreamLimiter, StreamPermit};
 use crate::admission::Admission;
 use crate::admission::per_host::{PerHostQuota, QuotaPermit};

@@ -22,6 +22,7 @@ mod problem;
 mod request;
 mod response;
 mod routes;
+mod service;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -55,7 +56,8 @@ pub(crate) use self::not_ready::serve_not_ready;
 use self::problem::{ApiError, HttpCounters, Problem};
 use self::request::{HttpLimits, MAX_TIMEOUT, truncate};
 use self::response::ResponseRenderer;
-use self::routes::{HttpService, RouteTable, Routes};
+use self::routes::{RouteTable, Routes};
+use self::service::HttpService;
 use self::streams::StreamLimiter;
 use super::admission::preauth::{self, PreAuth};
 use super::auth::Authenticator;

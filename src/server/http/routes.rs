@@ -2,21 +2,12 @@
 //! route, its place in the `Allow` header and its entry in the OpenAPI document.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use axum::Router;
-use axum::body::Body;
 use axum::handler::Handler;
-use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodFilter, MethodRouter, on};
+use http::Method;
 use http::header::ALLOW;
-use http::{Method, Request};
-use hyper::body::Incoming;
-use hyper::service::Service as _;
-use hyper_util::service::TowerToHyperService;
 
-use super::api::RestApi;
-use super::api::checks::CheckOperation;
 use super::problem::Problem;
 use super::request::truncate;
 use crate::frontend::openapi::{Document, Operation};
@@ -104,32 +95,10 @@ impl Route {
     }
 }
 
-/// Everything that one listener serves.
-#[derive(Debug, Clone)]
-pub(super) struct HttpService {
-    router: TowerToHyperService<Router>,
-    /// `None` on the probe listener.
-    api: Option<Arc<RestApi>>,
-}
-
-impl HttpService {
-    pub(super) fn new(router: Router, api: Option<Arc<RestApi>>) -> Self {
-        let router = TowerToHyperService::new(router);
-        Self { router, api }
-    }
-
-    pub(super) const fn is_for_probes(&self) -> bool {
-        self.api.is_none()
-    }
-
-    pub(super) async fn call(&self, request: Request<Incoming>) -> Response {
-        if let Some(api) = &self.api
-            && let Some(operation) = CheckOperation::of(&request)
-        {
-            let result = operation.run(api, request.map(Body::new)).await;
-            return result.into_response();
-        }
-        let Ok(response) = self.router.call(request).await;
-        response
-    }
+/// Whether the requests for `path` count as checks.
+pub(super) fn has_checks(path: &str) -> bool {
+    matches!(
+        path,
+        "/v1/check" | "/v1/batch" | "/v1/reservations" | "/v1/charge"
+    ) || path.starts_with("/v1/check/")
 }

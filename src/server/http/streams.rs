@@ -10,9 +10,9 @@ use http::header::AUTHORIZATION;
 use hyper::body::Incoming;
 use ratelimit_core::runtime::containment::Mutex;
 
-use super::api::checks::has_checks;
 use super::problem::ApiError;
 use super::request::HeaderLookup as _;
+use super::routes::has_checks;
 use crate::admission::OVERLOADED;
 use crate::admission::per_host::{PerHostQuota, QuotaPermit};
 use crate::auth::{Authenticator, Caller};

@@ -12,9 +12,8 @@ use ratelimit_core::protocol::client::{CheckRequest, MAX_BATCH_SIZE, PolicyKey};
 use ratelimit_engine::CheckMode;
 
 use super::atomic;
-use super::reservations::validate_id;
 use super::waiter::{WaitParams, Waiter};
-use super::{ApiRequest, ApiResult, RestApi, policy_ref};
+use super::{ApiRequest, ApiResult, RestApi, policy_ref, validate_id};
 use crate::auth::Permission;
 use crate::http::bodies::{
     BatchBody, BatchResult, BatchResults, CheckBody, ChecksBody, DEFAULT_COST, DecisionBody,
@@ -46,14 +45,6 @@ const SINGLE_PARAMS: &[Param] = &[
 
 /// The query parameters of a peek, which cannot wait.
 const PEEK_PARAMS: &[Param] = &[Param::Key, Param::Cost, Param::Limit, Param::TimeoutMs];
-
-/// Whether the requests for `path` count as checks.
-pub(in crate::http) fn has_checks(path: &str) -> bool {
-    matches!(
-        path,
-        "/v1/check" | "/v1/batch" | "/v1/reservations" | "/v1/charge"
-    ) || path.starts_with("/v1/check/")
-}
 
 /// The operations that are answered in front of the router. That saves about a fifth of the CPU
 /// time of a check on a single node.

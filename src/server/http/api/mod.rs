@@ -28,6 +28,7 @@ use ratelimit_core::protocol::client::{Namespace, PolicyRef, RequestBody};
 use ratelimit_core::runtime::{FailPoint, fail_point};
 use serde::de::DeserializeOwned;
 
+use super::bodies::MAX_ID_BYTES;
 use super::hang_up::WaitingFlag;
 use super::key_source::KeySource;
 use super::problem::{ApiError, Problem};
@@ -36,6 +37,7 @@ use super::request::{
     parse_json, require_json,
 };
 use super::response::ResponseRenderer;
+use super::routes::has_checks;
 use super::streams::StreamPermit;
 use crate::admission::per_host::PerHostQuota;
 use crate::auth::{Authenticator, Caller, Permission};
@@ -160,7 +162,7 @@ impl ApiRequest {
     async fn read(&self, body: Body, max_bytes: usize) -> Result<BufferedBody, ApiError> {
         let result = self.api.bodies.read(body, max_bytes, self.remote).await;
         result.inspect_err(|error| {
-            if error.problem() == Problem::Overloaded && checks::has_checks(self.uri.path()) {
+            if error.problem() == Problem::Overloaded && has_checks(self.uri.path()) {
                 self.api.dispatcher.record_unread();
             }
         })
@@ -215,4 +217,15 @@ fn policy_ref(name: &str, limits: Option<Vec<RawLimit>>) -> PolicyRef<'_> {
             limits,
         },
     }
+}
+
+/// Validates a reservation's id.
+///
+/// An empty id is probably an unset variable, which would merge all of a client's reservations.
+fn validate_id(field: &str, id: Option<&str>) -> Result<(), ApiError> {
+    if id.is_some_and(|id| id.is_empty() || id.len() > MAX_ID_BYTES) {
+        let detail = format!("`{field}` must have 1 to {MAX_ID_BYTES} bytes");
+        return Err(bad_request(detail));
+    }
+    Ok(())
 }

@@ -11,11 +11,9 @@ use serde_json::json;
 
 use super::checks::{ATOMIC_PARAMS, ValidChecks};
 use super::waiter::{WaitParams, Waiter};
-use super::{ApiRequest, ApiResult, RestApi};
+use super::{ApiRequest, ApiResult, RestApi, validate_id};
 use crate::auth::Permission;
-use crate::http::bodies::{
-    DecisionsBody, MAX_ID_BYTES, MAX_TTL_MS, OpenReservation, ReserveBody, SettleBody,
-};
+use crate::http::bodies::{DecisionsBody, MAX_TTL_MS, OpenReservation, ReserveBody, SettleBody};
 use crate::http::openapi::{ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, bad_request, parse_json};
@@ -62,15 +60,6 @@ async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
     Ok(api
         .renderer
         .atomic(&checks, &decision, open, StatusCode::CREATED))
-}
-
-/// An empty id is probably an unset variable, which would merge all of a client's reservations.
-pub(super) fn validate_id(field: &str, id: Option<&str>) -> Result<(), ApiError> {
-    if id.is_some_and(|id| id.is_empty() || id.len() > MAX_ID_BYTES) {
-        let detail = format!("`{field}` must have 1 to {MAX_ID_BYTES} bytes");
-        return Err(bad_request(detail));
-    }
-    Ok(())
 }
 
 /// `POST /v1/reservations/{token}/settle`.
