@@ -12,7 +12,8 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, OtherError, SignatureScheme,
 };
 
-use super::credentials::{Credentials, provider, revocations_of};
+use super::credentials::{Credentials, revocations_of};
+use super::crypto::provider;
 use super::revocation::Revocations;
 use crate::error::tls_error;
 use crate::subject::role_of;

@@ -9,7 +9,6 @@ use ratelimit_core::api::CertError;
 use ratelimit_core::protocol::admin::CertKind;
 use ratelimit_core::types::{MAX_NAME_BYTES, Role};
 use rustls::client::ResolvesClientCert;
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
@@ -17,6 +16,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, RootCertStore, SignatureScheme};
 use x509_parser::prelude::Validity;
 
+use super::crypto::provider;
 use super::expiry::{CertExpiry, validity_of};
 use super::revocation::{IfFaulty, Revocations};
 use crate::certs::{CertificateAuthority, IssuedCert};
@@ -428,11 +428,6 @@ fn derive_reset_secret(private_key: &PrivateKeyDer<'_>) -> ring::hmac::Tag {
     use ring::hmac::{HMAC_SHA256, Key, sign};
     let key = Key::new(HMAC_SHA256, private_key.secret_der());
     sign(&key, b"ratelimit stateless reset 1")
-}
-
-/// The crypto provider for all TLS configurations.
-pub(super) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 /// The revocation lists that all clones of `credentials` share.

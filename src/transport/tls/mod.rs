@@ -5,8 +5,10 @@
 mod client;
 #[warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]
 mod credentials;
+mod crypto;
 #[expect(missing_docs, reason = "internal")]
 mod expiry;
+mod remote;
 mod revocation;
 #[expect(missing_docs, reason = "internal")]
 mod server;
@@ -17,8 +19,8 @@ pub mod web;
 pub(crate) use client::client_tls;
 pub use credentials::{Credentials, expiries_of, reset_secret_of, revocations_of};
 pub use expiry::CertExpiry;
+pub use remote::{RemoteIdentity, certificate_name};
 pub(crate) use revocation::RevocationList;
 pub use revocation::{CertificateWatch, Revocations};
-pub use server::ClientAuth;
 pub(crate) use server::server_tls;
-pub use server::{Alpn, RemoteIdentity, certificate_name};
+pub use server::{Alpn, ClientAuth};

@@ -26,9 +26,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
-use super::credentials::provider;
+use super::crypto::provider;
 use super::expiry::validity_of;
-use super::server::remote_chain;
+use super::remote::remote_chain;
 use crate::CloseCode;
 use crate::files::revocation_lists;
 use crate::subject::{common_name, role_of};

@@ -122,7 +122,7 @@ async fn a_client_accepts_only_node_certificates() {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(cert.der().clone()).unwrap();
         let key = rustls::pki_types::PrivateKeyDer::try_from(key.serialize_der()).unwrap();
-        let provider = super::credentials::provider();
+        let provider = super::crypto::provider();
         let key = rustls::sign::CertifiedKey::from_der(vec![cert.der().clone()], key, &provider);
         own.identity().unwrap().replace(Arc::new(key.unwrap()));
         let server = server_tls(&own, ClientAuth::Optional).unwrap();

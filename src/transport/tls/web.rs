@@ -20,7 +20,7 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{RootCertStore, ServerConfig};
 use x509_parser::prelude::{FromDer as _, Validity, X509Certificate};
 
-use super::credentials::provider;
+use super::crypto::provider;
 use super::expiry::{CertExpiry, validity_of};
 use super::revocation::Revocations;
 use crate::secret_file;
