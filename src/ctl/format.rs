@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 pub(crate) use ratelimit_cluster::overview::format::{
-    NodeId, PolicyHash, escape, escape_truncated, join, number, per_second, plural,
+    DisplayNodeId, PolicyHash, escape, escape_truncated, join, number, per_second, plural,
 };
 use ratelimit_core::policy::descriptors::{EntryMatch, ValueMatch};
 use ratelimit_core::types::HumanDuration;

@@ -5,7 +5,7 @@ use ratelimit_client::{Admin, Error, RingNode, RingStatus};
 use crate::cluster::has_departed;
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, join};
+use crate::format::{DisplayNodeId, join};
 
 /// The `--node` option of the commands that otherwise query every node.
 #[derive(Debug, clap::Args)]
@@ -61,8 +61,8 @@ pub(crate) async fn with_member<T>(
         let address = &member.address;
         let verify_and_run = async |admin: &Admin| {
             let ring = admin.ring().await?;
-            let expected = NodeId(member.node);
-            let found = NodeId(ring.node);
+            let expected = DisplayNodeId(member.node);
+            let found = DisplayNodeId(ring.node);
             if found != expected {
                 let message = format!("expected {expected} at {address}, but found {found}");
                 return Err(CliError::message(Exit::Unreachable, message));
@@ -104,7 +104,7 @@ pub(crate) fn resolve_node<'r>(ring: &'r RingStatus, name: &str) -> Result<&'r R
         [] => format!("no node matches `{name}`"),
         _ => format!("several nodes match `{name}`"),
     };
-    let known = members().map(|node| format!("{} at {}", NodeId(node.node), node.address));
+    let known = members().map(|node| format!("{} at {}", DisplayNodeId(node.node), node.address));
     let hint = format!("the members are {}", join(known, ", "));
     Err(CliError::message(Exit::Usage, message).hint(hint))
 }
@@ -126,7 +126,7 @@ mod tests {
             ("0000cc", 0xcc00),
             ("0000CC00", 0xcc00),
             ("0000aab", 0xaabb),
-            (&NodeId(node_id(0xaabb)).uuid(), 0xaabb),
+            (&DisplayNodeId(node_id(0xaabb)).uuid(), 0xaabb),
             ("10.0.0.1:7400", 0xaaaa),
             ("0000ee", 0xeeee),
         ] {

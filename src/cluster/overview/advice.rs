@@ -10,7 +10,7 @@ use ratelimit_engine::LOST_OVERRIDES_HINT;
 use serde::Serialize;
 
 use super::failing_checks;
-use super::format::{NodeId, join, sentence};
+use super::format::{DisplayNodeId, join, sentence};
 use super::redundancy::abbreviate;
 use super::snapshot::NodeSummary;
 
@@ -40,7 +40,7 @@ impl fmt::Display for Finding {
 /// A node that a step applies to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NodeRef {
-    pub node: NodeId,
+    pub node: DisplayNodeId,
     /// Escaped for display.
     pub address: String,
 }

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use ratelimit_client::{Contradiction, NodeState};
 
 use super::advice::{Finding, NextStep, NodeRef, Recovery};
-use super::format::{NodeId, plural};
+use super::format::{DisplayNodeId, plural};
 use super::obstacle::in_sync_replicas;
 use super::redundancy::{abbreviate, served_slots};
 use super::report::{NodeReport, find_member, has_departed};
@@ -104,7 +104,7 @@ impl<'a> Contradictions<'a> {
     }
 
     /// The other replicas, and the members without data, which forced recovery would wait for.
-    fn nodes_to_remove(&self, kept: &NodeReport, copy: &Contradiction) -> BTreeSet<NodeId> {
+    fn nodes_to_remove(&self, kept: &NodeReport, copy: &Contradiction) -> BTreeSet<DisplayNodeId> {
         let nodes = self.cluster.nodes.iter();
         let silent = nodes
             .filter(|node| node.report.is_none() && !node.state.is_some_and(has_departed))
@@ -112,7 +112,7 @@ impl<'a> Contradictions<'a> {
         let is_removed = |node| {
             find_member(&kept.ring, node).is_some_and(|entry| entry.state == NodeState::Removed)
         };
-        let replicas = copy.replicas.iter().copied().map(NodeId);
+        let replicas = copy.replicas.iter().copied().map(DisplayNodeId);
         replicas
             .chain(silent)
             .filter(|&node| node != kept.node() && !is_removed(node))
@@ -121,7 +121,7 @@ impl<'a> Contradictions<'a> {
 
     /// Whether each contradicted slot keeps a replica without `nodes`, and each other slot that is
     /// served keeps one that is in sync.
-    fn can_spare(&self, nodes: &BTreeSet<NodeId>) -> bool {
+    fn can_spare(&self, nodes: &BTreeSet<DisplayNodeId>) -> bool {
         let remains = |node| !nodes.contains(&node) && self.cluster.responds(node);
         let is_contradicted =
             |slot| u16::try_from(slot).is_ok_and(|slot| self.slots.contains(&slot));
@@ -132,12 +132,17 @@ impl<'a> Contradictions<'a> {
             .filter(|&(slot, _)| !is_contradicted(slot));
         let mut contradicted = self.copies.iter();
 
-        contradicted.all(|(_, copy)| copy.replicas.iter().copied().map(NodeId).any(remains))
-            && served.all(|(_, group)| in_sync_replicas(group).into_iter().any(remains))
+        contradicted.all(|(_, copy)| {
+            copy.replicas
+                .iter()
+                .copied()
+                .map(DisplayNodeId)
+                .any(remains)
+        }) && served.all(|(_, group)| in_sync_replicas(group).into_iter().any(remains))
     }
 
     /// Whether only `nodes` have data for some slot, which need be neither contradicted nor served.
-    fn hold_a_last_copy(&self, nodes: &BTreeSet<NodeId>) -> bool {
+    fn hold_a_last_copy(&self, nodes: &BTreeSet<DisplayNodeId>) -> bool {
         let mut removed = BTreeSet::<u16>::new();
         let mut remaining = BTreeSet::new();
         for report in &self.cluster.reports {

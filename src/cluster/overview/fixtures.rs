@@ -6,7 +6,7 @@ use ratelimit_client::{
     ReplicaLink, RingNode, RingReplicas, RingStatus,
 };
 
-use super::{NodeId, NodeReply, NodeReport};
+use super::{DisplayNodeId, NodeReply, NodeReport};
 
 /// Stands for no index in [`owner_runs`] and [`group_runs`].
 pub const NONE: u16 = u16::MAX;
@@ -61,7 +61,7 @@ pub fn ring(node: u16, members: &[u16], runs: &[(u16, u16, u16)]) -> RingStatus 
 
 pub fn reply(ring: RingStatus) -> NodeReply {
     NodeReply {
-        node: NodeId(ring.node),
+        node: DisplayNodeId(ring.node),
         address: "10.0.0.99:7400".to_owned(),
         result: Ok(NodeReport {
             ring,
@@ -73,7 +73,7 @@ pub fn reply(ring: RingStatus) -> NodeReply {
 
 pub fn failed_reply<T>(node: u16) -> NodeReply<T> {
     NodeReply {
-        node: NodeId(node_id(node)),
+        node: DisplayNodeId(node_id(node)),
         address: "10.0.0.99:7400".to_owned(),
         result: Err("timeout".into()),
     }

@@ -2,26 +2,27 @@
 
 use std::fmt::{self, Display};
 
+use ratelimit_core::types::NodeId;
 pub use ratelimit_core::types::{escape, escape_truncated};
 use serde::{Serialize, Serializer};
 
 /// A node's ID. It displays as its first 8 hex digits and serializes as a full UUID.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct NodeId(pub u128);
+pub struct DisplayNodeId(pub u128);
 
-impl NodeId {
+impl DisplayNodeId {
     pub fn uuid(self) -> String {
-        ratelimit_core::types::NodeId(self.0).to_string()
+        NodeId(self.0).to_string()
     }
 }
 
-impl Display for NodeId {
+impl Display for DisplayNodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:08x}", self.0 >> 96)
     }
 }
 
-impl Serialize for NodeId {
+impl Serialize for DisplayNodeId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&self.uuid())
     }

@@ -13,7 +13,7 @@ use super::contradiction::Contradictions;
 use super::credentials::{credential_warnings, expired_node_certificates};
 use super::failing_checks::{failing_checks, refusal_notice};
 use super::fitness::{full_disk, mention_unfitness, unfitness_notice, untrusted_clock};
-use super::format::{NodeId, escape, plural, sentence};
+use super::format::{DisplayNodeId, escape, plural, sentence};
 use super::redundancy::{TWO_COPIES, abbreviate};
 use super::report::{NodeReport, has_departed};
 use super::slowness::{explains_its_links, explains_lag, measured_causes};
@@ -468,7 +468,7 @@ fn add_measured_causes(cluster: &ClusterSnapshot<'_>, faults: &mut Vec<Fault>) {
 
 /// Counts the slots in hand-offs between responding nodes. Their checks only wait for a moment.
 fn moving_slots(cluster: &ClusterSnapshot<'_>) -> u64 {
-    let responds = |node| cluster.responds(NodeId(node));
+    let responds = |node| cluster.responds(DisplayNodeId(node));
     cluster
         .hand_offs
         .iter()
@@ -817,7 +817,7 @@ mod tests {
 
     fn numbered(numbers: &[u16]) -> Vec<NodeRef> {
         let reference = |&number: &u16| NodeRef {
-            node: NodeId(node_id(number)),
+            node: DisplayNodeId(node_id(number)),
             address: format!("10.0.0.{number}:7400"),
         };
         numbers.iter().map(reference).collect()
@@ -1268,7 +1268,7 @@ mod tests {
     #[test]
     fn nodes_of_different_clusters_are_not_healthy() {
         let mut replies = [unreplicated(1, 3), unreplicated(1, 3)].concat();
-        replies[1].node = NodeId(node_id(2));
+        replies[1].node = DisplayNodeId(node_id(2));
         let ring = ring_mut(&mut replies[1]);
         (ring.node, ring.nodes[0].node) = (node_id(2), node_id(2));
         let health = health(replies, |_| {});

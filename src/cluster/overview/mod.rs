@@ -36,7 +36,7 @@ mod warnings;
 
 pub use self::advice::{Finding, NextStep, NodeRef, Recovery};
 pub use self::denials::{DenialCount, RecentDenials};
-pub use self::format::NodeId;
+pub use self::format::DisplayNodeId;
 pub use self::health::{Health, HealthState, unavailable_slots};
 pub use self::obstacle::{Candidate, Obstacle};
 pub use self::poller::{ClusterPoller, PollError};

@@ -10,7 +10,7 @@
 
 use ratelimit_client::{OwnerEligibility, ReplicaGroup, RingReplicas, RingStatus, UnfitReason};
 
-use super::format::{NodeId, number, plural};
+use super::format::{DisplayNodeId, number, plural};
 use super::report::find_member;
 use super::slots::SlotAssignment;
 
@@ -20,7 +20,7 @@ pub enum Candidate {
     Any,
     /// This node, which is not the one that reports. It need not wait for its own replicas, nor for
     /// the slots that it takes or has to give up. Otherwise an unhealthy node could never stop.
-    Node(NodeId),
+    Node(DisplayNodeId),
 }
 
 /// Why it is not yet safe to stop a node, in one node's view. The most telling reasons come first.
@@ -137,16 +137,16 @@ fn pending_hand_offs(ring: &RingStatus, candidate: Candidate) -> u64 {
         .sum()
 }
 
-pub(super) fn in_sync_replicas(group: &ReplicaGroup) -> Vec<NodeId> {
+pub(super) fn in_sync_replicas(group: &ReplicaGroup) -> Vec<DisplayNodeId> {
     (0..u8::BITS)
         .zip(&group.replicas)
         .filter(|(bit, _)| group.in_sync & (1 << bit) != 0)
-        .map(|(_, node)| NodeId(*node))
+        .map(|(_, node)| DisplayNodeId(*node))
         .collect()
 }
 
 /// The replicas whose loss would leave `group` without a quorum that is in sync.
-pub(super) fn critical_replicas(group: &ReplicaGroup) -> Vec<NodeId> {
+pub(super) fn critical_replicas(group: &ReplicaGroup) -> Vec<DisplayNodeId> {
     let in_sync = in_sync_replicas(group);
     let quorum = group.replicas.len() / 2 + 1;
     if in_sync.len() > quorum {
@@ -171,7 +171,7 @@ mod tests {
     fn verdicts(replies: &[NodeReply]) -> (Option<Obstacle>, Vec<u16>) {
         let cluster = ClusterSnapshot::new(replies);
         let probe = Obstacle::find(&cluster.reports[0].ring, Candidate::Any);
-        let may_stop = |&node: &u16| cluster.why_not_stop(NodeId(node_id(node))).is_none();
+        let may_stop = |&node: &u16| cluster.why_not_stop(DisplayNodeId(node_id(node))).is_none();
         let stoppable: Vec<u16> = (1..=NODES).filter(may_stop).collect();
 
         let tolerates_loss = cluster.redundancy.tolerates_node_loss();

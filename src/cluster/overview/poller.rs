@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tokio::{join, select};
 
-use super::format::NodeId;
+use super::format::DisplayNodeId;
 use super::report::{
     CounterSample, NoResponse, NodeReply, NodeReport, damage_of, find_member, has_departed,
 };
@@ -52,7 +52,7 @@ pub enum PollError {
     #[error("no response")]
     Silent,
     #[error("a different node, {0}, is at its address")]
-    DifferentNode(NodeId),
+    DifferentNode(DisplayNodeId),
     /// See [`NoResponse::Damaged`].
     #[error("{explanation}")]
     Damaged {
@@ -106,10 +106,10 @@ pub struct ClusterPoller {
     builder: ClientBuilder,
     endpoints: Vec<String>,
     /// The nodes that responded to the last poll, with their advertised addresses.
-    connections: BTreeMap<NodeId, (String, Admin)>,
+    connections: BTreeMap<DisplayNodeId, (String, Admin)>,
     /// The addresses that did not respond to the last poll.
     failures: BTreeMap<String, Failure>,
-    last_samples: BTreeMap<NodeId, CounterSample>,
+    last_samples: BTreeMap<DisplayNodeId, CounterSample>,
 }
 
 #[derive(Debug)]
@@ -178,7 +178,7 @@ impl ClusterPoller {
     }
 
     /// Returns the connection to a node that responded to the last poll.
-    pub fn connection(&self, node: NodeId) -> Option<&Admin> {
+    pub fn connection(&self, node: DisplayNodeId) -> Option<&Admin> {
         self.connections.get(&node).map(|(_, admin)| admin)
     }
 
@@ -227,8 +227,8 @@ struct Round<'a> {
     queried: BTreeSet<String>,
     queued: Vec<Query>,
     /// The addresses of the current members that the reports name.
-    members: BTreeMap<NodeId, String>,
-    replies: BTreeMap<NodeId, NodeReply>,
+    members: BTreeMap<DisplayNodeId, String>,
+    replies: BTreeMap<DisplayNodeId, NodeReply>,
 }
 
 impl<'a> Round<'a> {
@@ -359,8 +359,8 @@ impl<'a> Round<'a> {
         address
     }
 
-    fn discover(&mut self, member: &RingNode, reporter: NodeId) {
-        let node = NodeId(member.node);
+    fn discover(&mut self, member: &RingNode, reporter: DisplayNodeId) {
+        let node = DisplayNodeId(member.node);
         if has_departed(member.state)
             || self.members.contains_key(&node)
             || self.members.len() >= MAX_NODES

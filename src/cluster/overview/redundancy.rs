@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ratelimit_client::{ReplicaGroup, RingReplicas};
 
-use super::format::{NodeId, join, plural};
+use super::format::{DisplayNodeId, join, plural};
 use super::obstacle::{Candidate, Obstacle, critical_replicas, in_sync_replicas};
 use super::report::{NodeReply, NodeReport, has_departed};
 use super::slots::{SlotAssignment, most_common};
@@ -38,14 +38,14 @@ pub struct Redundancy {
     pub unserved: u64,
     pub without_quorum: u64,
     /// For each node, the number of slots that its loss would stop, if any.
-    pub critical_slots: BTreeMap<NodeId, u64>,
+    pub critical_slots: BTreeMap<DisplayNodeId, u64>,
     /// The main reason why it is not yet safe to stop a node, and the member that reports it.
-    obstacle: Option<(Obstacle, NodeId)>,
-    served_by_node: BTreeMap<NodeId, u64>,
-    unserved_by_owner: BTreeMap<Option<NodeId>, u64>,
+    obstacle: Option<(Obstacle, DisplayNodeId)>,
+    served_by_node: BTreeMap<DisplayNodeId, u64>,
+    unserved_by_owner: BTreeMap<Option<DisplayNodeId>, u64>,
     has_unreachable_nodes: bool,
     /// Pairs of responding members whose replication stream is down.
-    disconnected: BTreeSet<(NodeId, NodeId)>,
+    disconnected: BTreeSet<(DisplayNodeId, DisplayNodeId)>,
 }
 
 impl Redundancy {
@@ -98,12 +98,12 @@ impl Redundancy {
         this
     }
 
-    pub(super) fn served_by(&self, node: NodeId) -> u64 {
+    pub(super) fn served_by(&self, node: DisplayNodeId) -> u64 {
         self.served_by_node.get(&node).copied().unwrap_or(0)
     }
 
     /// Returns how many slots of `owner` no responding node lists as served.
-    pub(super) fn unserved_of(&self, owner: Option<NodeId>) -> u64 {
+    pub(super) fn unserved_of(&self, owner: Option<DisplayNodeId>) -> u64 {
         self.unserved_by_owner.get(&owner).copied().unwrap_or(0)
     }
 
@@ -128,13 +128,13 @@ impl Redundancy {
     }
 
     /// Describes why it is not yet safe to stop a node, if some node reports an [`Obstacle`].
-    pub fn describe_obstacle(&self, name: impl Fn(NodeId) -> String) -> Option<String> {
+    pub fn describe_obstacle(&self, name: impl Fn(DisplayNodeId) -> String) -> Option<String> {
         let (obstacle, reporter) = self.obstacle?;
         Some(obstacle.describe(&name(reporter)))
     }
 
     /// Describes the fault tolerance in one line, calling each node by `name`.
-    pub fn summary(&self, name: impl Fn(NodeId) -> String) -> String {
+    pub fn summary(&self, name: impl Fn(DisplayNodeId) -> String) -> String {
         let mut parts = Vec::new();
         if self.unserved > 0 {
             let node = if self.has_unreachable_nodes {
@@ -167,7 +167,7 @@ impl Redundancy {
         })
     }
 
-    pub fn disconnection_warning(&self, name: impl Fn(NodeId) -> String) -> Option<String> {
+    pub fn disconnection_warning(&self, name: impl Fn(DisplayNodeId) -> String) -> Option<String> {
         let pairs = self.disconnected_pairs(name)?;
         Some(format!(
             "replication is down between {pairs}; see their logs"
@@ -178,11 +178,14 @@ impl Redundancy {
         !self.disconnected.is_empty()
     }
 
-    pub(super) fn broken_links(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
+    pub(super) fn broken_links(&self) -> impl Iterator<Item = (DisplayNodeId, DisplayNodeId)> {
         self.disconnected.iter().copied()
     }
 
-    pub(super) fn disconnected_pairs(&self, name: impl Fn(NodeId) -> String) -> Option<String> {
+    pub(super) fn disconnected_pairs(
+        &self,
+        name: impl Fn(DisplayNodeId) -> String,
+    ) -> Option<String> {
         if !self.has_broken_links() {
             return None;
         }
@@ -193,7 +196,11 @@ impl Redundancy {
         Some(abbreviate(pairs))
     }
 
-    fn describe_served_slots(&self, name: impl Fn(NodeId) -> String, all_served: bool) -> String {
+    fn describe_served_slots(
+        &self,
+        name: impl Fn(DisplayNodeId) -> String,
+        all_served: bool,
+    ) -> String {
         let Some(wanted) = self.wanted else {
             return "no node reports its replicas".to_owned();
         };
@@ -218,7 +225,7 @@ impl Redundancy {
         }
     }
 
-    fn describe_node_loss(&self, name: impl Fn(NodeId) -> String) -> String {
+    fn describe_node_loss(&self, name: impl Fn(DisplayNodeId) -> String) -> String {
         if self.critical_slots.is_empty() {
             return match self.describe_obstacle(name) {
                 Some(obstacle) => format!("do not stop a node yet, because {obstacle}"),
@@ -240,11 +247,11 @@ pub(super) fn abbreviate(items: impl ExactSizeIterator<Item = String>) -> String
 }
 
 /// Leaves out nodes that have departed: they may still be running, but nothing depends on them.
-fn responding_members(reports: &[&NodeReport]) -> BTreeSet<NodeId> {
-    let mut members: BTreeSet<NodeId> = reports.iter().map(|report| report.node()).collect();
+fn responding_members(reports: &[&NodeReport]) -> BTreeSet<DisplayNodeId> {
+    let mut members: BTreeSet<DisplayNodeId> = reports.iter().map(|report| report.node()).collect();
     for entry in reports.iter().flat_map(|report| &report.ring.nodes) {
         if has_departed(entry.state) {
-            members.remove(&NodeId(entry.node));
+            members.remove(&DisplayNodeId(entry.node));
         }
     }
     members
@@ -255,7 +262,7 @@ fn responding_members(reports: &[&NodeReport]) -> BTreeSet<NodeId> {
 pub(super) fn find_obstacle(
     reports: &[&NodeReport],
     candidate: Candidate,
-) -> Option<(Obstacle, NodeId)> {
+) -> Option<(Obstacle, DisplayNodeId)> {
     let members = responding_members(reports);
     let has_a_say = |node| members.contains(&node) && candidate != Candidate::Node(node);
     reports
@@ -265,13 +272,13 @@ pub(super) fn find_obstacle(
         .min()
 }
 
-fn disconnected_pairs(reports: &[&NodeReport]) -> BTreeSet<(NodeId, NodeId)> {
+fn disconnected_pairs(reports: &[&NodeReport]) -> BTreeSet<(DisplayNodeId, DisplayNodeId)> {
     let members = responding_members(reports);
     let mut pairs = BTreeSet::new();
     for report in reports {
         for link in report.status.iter().flat_map(|s| &s.replica_links) {
             let a = report.node();
-            let b = NodeId(link.node);
+            let b = DisplayNodeId(link.node);
             if !link.connected && members.contains(&a) && members.contains(&b) {
                 pairs.insert((a.min(b), a.max(b)));
             }

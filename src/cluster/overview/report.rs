@@ -5,12 +5,12 @@ use std::fmt;
 use ratelimit_client::{NodeLoad, NodeState, NodeStatus, RingNode, RingStatus, StorageHealth};
 use serde::Serialize;
 
-use super::format::{NodeId, escape, per_second};
+use super::format::{DisplayNodeId, escape, per_second};
 
 /// One node's reply to a request that was sent to all nodes.
 #[derive(Debug, Clone)]
 pub struct NodeReply<T = NodeReport> {
-    pub node: NodeId,
+    pub node: DisplayNodeId,
     /// The node's advertised address.
     pub address: String,
     /// The response, or the reason why there was none.
@@ -62,7 +62,7 @@ impl<T> NodeReply<T> {
 
 #[derive(Debug, Serialize)]
 pub struct UnreachableNode {
-    node: NodeId,
+    node: DisplayNodeId,
     address: String,
     reason: String,
     #[serde(skip)]
@@ -89,8 +89,8 @@ pub struct NodeReport {
 }
 
 impl NodeReport {
-    pub const fn node(&self) -> NodeId {
-        NodeId(self.ring.node)
+    pub const fn node(&self) -> DisplayNodeId {
+        DisplayNodeId(self.ring.node)
     }
 
     /// Whether the node cannot take over from the member that had its address.
@@ -176,7 +176,7 @@ pub const fn has_departed(state: NodeState) -> bool {
     matches!(state, NodeState::Left | NodeState::Removed)
 }
 
-pub fn find_member(ring: &RingStatus, node: NodeId) -> Option<&RingNode> {
+pub fn find_member(ring: &RingStatus, node: DisplayNodeId) -> Option<&RingNode> {
     ring.nodes.iter().find(|member| member.node == node.0)
 }
 

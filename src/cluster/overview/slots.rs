@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use ratelimit_client::{RingNode, RingStatus};
 use serde::Serialize;
 
-use super::format::NodeId;
+use super::format::DisplayNodeId;
 
 /// Bounds the memory that a bogus response can claim. It is ten times the real number of slots.
 const MAX_SLOTS: usize = 40_960;
@@ -14,8 +14,8 @@ const MAX_SLOTS: usize = 40_960;
 /// The owner and the target of each slot. The target is the node that the hash ring selects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SlotAssignment {
-    pub owners: Vec<Option<NodeId>>,
-    pub targets: Vec<Option<NodeId>>,
+    pub owners: Vec<Option<DisplayNodeId>>,
+    pub targets: Vec<Option<DisplayNodeId>>,
 }
 
 /// Consecutive slots with the same owner and target.
@@ -23,22 +23,22 @@ pub struct SlotAssignment {
 pub struct SlotRange {
     pub first: usize,
     pub last: usize,
-    pub owner: Option<NodeId>,
-    pub target: Option<NodeId>,
+    pub owner: Option<DisplayNodeId>,
+    pub target: Option<DisplayNodeId>,
 }
 
 /// A number of slots whose owner is not their target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct SlotMove {
-    pub from: Option<NodeId>,
-    pub to: NodeId,
+    pub from: Option<DisplayNodeId>,
+    pub to: DisplayNodeId,
     pub slots: u64,
 }
 
 impl SlotAssignment {
     /// Expands the run-length encoding in one node's view.
     pub fn from_ring(ring: &RingStatus) -> Self {
-        let id = |member: &RingNode| NodeId(member.node);
+        let id = |member: &RingNode| DisplayNodeId(member.node);
         let mut slots = Self::default();
         for &run in &ring.runs {
             let len = (slots.owners.len() + usize::from(run.slots)).min(MAX_SLOTS);
@@ -51,7 +51,7 @@ impl SlotAssignment {
     /// Takes the most common owner and target of each slot.
     pub(super) fn merge(views: &[Self]) -> Self {
         let len = views.iter().map(|view| view.owners.len()).max();
-        let merge = |field: fn(&Self) -> &[Option<NodeId>]| {
+        let merge = |field: fn(&Self) -> &[Option<DisplayNodeId>]| {
             (0..len.unwrap_or(0))
                 .map(|slot| most_common(views.iter().filter_map(|view| *field(view).get(slot)?)))
                 .collect()
@@ -66,11 +66,11 @@ impl SlotAssignment {
         self.owners.len() as u64
     }
 
-    pub fn owned_by(&self, node: NodeId) -> u64 {
+    pub fn owned_by(&self, node: DisplayNodeId) -> u64 {
         count_equal(&self.owners, Some(node))
     }
 
-    pub(super) fn targeted_at(&self, node: NodeId) -> u64 {
+    pub(super) fn targeted_at(&self, node: DisplayNodeId) -> u64 {
         count_equal(&self.targets, Some(node))
     }
 
@@ -113,7 +113,7 @@ impl SlotAssignment {
     }
 }
 
-fn count_equal(nodes: &[Option<NodeId>], wanted: Option<NodeId>) -> u64 {
+fn count_equal(nodes: &[Option<DisplayNodeId>], wanted: Option<DisplayNodeId>) -> u64 {
     nodes.iter().filter(|node| **node == wanted).count() as u64
 }
 
@@ -135,8 +135,8 @@ mod tests {
     use super::*;
     use crate::overview::fixtures::{NONE, node_id, ring};
 
-    const A: NodeId = NodeId(node_id(1));
-    const B: NodeId = NodeId(node_id(2));
+    const A: DisplayNodeId = DisplayNodeId(node_id(1));
+    const B: DisplayNodeId = DisplayNodeId(node_id(2));
 
     fn assignment(runs: &[(u16, u16, u16)]) -> SlotAssignment {
         SlotAssignment::from_ring(&ring(1, &[1, 2], runs))

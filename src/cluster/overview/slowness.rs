@@ -9,7 +9,7 @@ use ratelimit_client::{Bottleneck, UnfitReason};
 
 use super::advice::{Finding, NextStep, NodeRef};
 use super::fitness::mention_unfitness;
-use super::format::NodeId;
+use super::format::DisplayNodeId;
 use super::obstacle::in_sync_replicas;
 use super::redundancy::abbreviate;
 use super::snapshot::{ClusterSnapshot, NodeSummary};
@@ -79,7 +79,7 @@ pub(super) fn measured_causes(cluster: &ClusterSnapshot<'_>) -> Vec<Finding> {
 
 /// Whether a finding about `node` accounts for trouble on its links. A node that cannot keep up
 /// drops packets from its socket buffers, and its connections time out.
-pub(super) fn explains_its_links(cluster: &ClusterSnapshot<'_>, node: NodeId) -> bool {
+pub(super) fn explains_its_links(cluster: &ClusterSnapshot<'_>, node: DisplayNodeId) -> bool {
     let explains = |other: &NodeSummary<'_>| {
         other.bottleneck().is_some() || other.is_unfit_for(UnfitReason::LosingPackets)
     };
@@ -101,9 +101,9 @@ pub(super) fn explains_lag(cluster: &ClusterSnapshot<'_>, cause: &Finding) -> bo
 }
 
 /// The lossy links between responding nodes, unless one end explains the loss.
-fn lossy_links(cluster: &ClusterSnapshot<'_>) -> BTreeSet<(NodeId, NodeId)> {
+fn lossy_links(cluster: &ClusterSnapshot<'_>) -> BTreeSet<(DisplayNodeId, DisplayNodeId)> {
     let responding = cluster.reports.iter().map(|report| report.node());
-    let sound: BTreeSet<NodeId> = responding
+    let sound: BTreeSet<DisplayNodeId> = responding
         .filter(|&node| !explains_its_links(cluster, node))
         .collect();
 
@@ -111,7 +111,7 @@ fn lossy_links(cluster: &ClusterSnapshot<'_>) -> BTreeSet<(NodeId, NodeId)> {
     for report in &cluster.reports {
         for link in report.status.iter().flat_map(|status| &status.vitals.links) {
             let a = report.node();
-            let b = NodeId(link.node);
+            let b = DisplayNodeId(link.node);
             if link.is_lossy() && sound.contains(&a) && sound.contains(&b) {
                 pairs.insert((a.min(b), a.max(b)));
             }

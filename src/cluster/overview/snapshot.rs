@@ -6,7 +6,7 @@ use ratelimit_client::{
     Bottleneck, HandOff, MemberStatus, NodeState, NodeStatus, ReplicaGroup, UnfitReason,
 };
 
-use super::format::{NodeId, PolicyHash, escape, plural};
+use super::format::{DisplayNodeId, PolicyHash, escape, plural};
 use super::obstacle::Candidate;
 use super::redundancy::{Redundancy, find_obstacle};
 use super::report::{
@@ -38,10 +38,10 @@ impl<'a> ClusterSnapshot<'a> {
             .collect();
         let slots = SlotAssignment::merge(&views);
 
-        let ids: BTreeSet<NodeId> = reports
+        let ids: BTreeSet<DisplayNodeId> = reports
             .iter()
             .flat_map(|report| &report.ring.nodes)
-            .map(|member| NodeId(member.node))
+            .map(|member| DisplayNodeId(member.node))
             .chain(replies.iter().map(|reply| reply.node))
             .collect();
         let mut nodes: Vec<_> = ids
@@ -67,12 +67,12 @@ impl<'a> ClusterSnapshot<'a> {
     }
 
     /// Returns a node's [name](NodeSummary::name).
-    pub fn name(&self, id: NodeId) -> String {
+    pub fn name(&self, id: DisplayNodeId) -> String {
         let node = self.nodes.iter().find(|node| node.id == id);
         node.map_or_else(|| id.to_string(), NodeSummary::name)
     }
 
-    pub(super) fn responds(&self, node: NodeId) -> bool {
+    pub(super) fn responds(&self, node: DisplayNodeId) -> bool {
         self.reports.iter().any(|report| report.node() == node)
     }
 
@@ -81,7 +81,7 @@ impl<'a> ClusterSnapshot<'a> {
     }
 
     /// The groups of replicas that include `node`, as the owners of their slots report them.
-    pub(super) fn groups_of(&self, node: NodeId) -> impl Iterator<Item = &ReplicaGroup> {
+    pub(super) fn groups_of(&self, node: DisplayNodeId) -> impl Iterator<Item = &ReplicaGroup> {
         self.reports
             .iter()
             .flat_map(|report| &report.ring.replicas)
@@ -90,7 +90,7 @@ impl<'a> ClusterSnapshot<'a> {
     }
 
     /// Explains why `node` has to keep running, unless it may stop.
-    pub fn why_not_stop(&self, node: NodeId) -> Option<String> {
+    pub fn why_not_stop(&self, node: DisplayNodeId) -> Option<String> {
         let redundancy = &self.redundancy;
         let has_left = self.nodes.iter().all(|member| member.id != node);
         // Without replication there is nothing to wait for: a stopping node hands off its slots.
@@ -122,7 +122,7 @@ impl<'a> ClusterSnapshot<'a> {
 /// One node, according to its own report or else to most other nodes.
 #[derive(Debug)]
 pub struct NodeSummary<'a> {
-    pub id: NodeId,
+    pub id: DisplayNodeId,
     pub address: String,
     /// `None` if no ring lists the node.
     pub state: Option<NodeState>,
@@ -141,7 +141,7 @@ pub struct NodeSummary<'a> {
 }
 
 impl<'a> NodeSummary<'a> {
-    fn new(id: NodeId, replies: &'a [NodeReply], slots: &SlotAssignment) -> Self {
+    fn new(id: DisplayNodeId, replies: &'a [NodeReply], slots: &SlotAssignment) -> Self {
         let reply = replies.iter().find(|reply| reply.node == id);
         let report = reply.and_then(NodeReply::response);
         let own_entry = report.and_then(|report| find_member(&report.ring, id));

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use ratelimit_client::{NodeState, StorageHealth};
 use ratelimit_engine::LOST_OVERRIDES_HINT;
 
-use super::format::{NodeId, escape, join, number, plural};
+use super::format::{DisplayNodeId, escape, join, number, plural};
 use super::report::{NodeReport, find_member};
 use super::slots::most_common;
 use super::snapshot::{ClusterSnapshot, NodeSummary};
@@ -169,12 +169,14 @@ fn wrongly_suspected(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
     lines
 }
 
-fn knows(report: &NodeReport, node: NodeId) -> bool {
+fn knows(report: &NodeReport, node: DisplayNodeId) -> bool {
     find_member(&report.ring, node).is_some()
 }
 
 /// Returns two responding nodes that do not know each other.
-pub(super) fn different_clusters(cluster: &ClusterSnapshot<'_>) -> Option<(NodeId, NodeId)> {
+pub(super) fn different_clusters(
+    cluster: &ClusterSnapshot<'_>,
+) -> Option<(DisplayNodeId, DisplayNodeId)> {
     let (first, rest) = cluster.reports.split_first()?;
     let other = rest
         .iter()

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use crate::cluster::{ClusterSnapshot, NodeReply, request_each, with_cluster};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, duration, escape, millis, number, plural};
+use crate::format::{DisplayNodeId, duration, escape, millis, number, plural};
 use crate::output::{self, Output, Page, Render};
 use crate::prompt::confirm;
 
@@ -164,7 +164,7 @@ impl EndQuarantineOutput {
         after: &[NodeReply],
         skipped_slots: u64,
     ) -> Self {
-        let status_error = |node: NodeId| {
+        let status_error = |node: DisplayNodeId| {
             let reply = after.iter().find(|reply| reply.node == node)?;
             match &reply.result {
                 Ok(report) if report.status.is_some() => None,
@@ -233,7 +233,7 @@ impl Coverage {
     fn new(
         acks: Vec<NodeReply<()>>,
         skipped_slots: u64,
-        later_error: impl Fn(NodeId) -> Option<String>,
+        later_error: impl Fn(DisplayNodeId) -> Option<String>,
     ) -> Self {
         let total = acks.len();
         let mut missed = Vec::new();

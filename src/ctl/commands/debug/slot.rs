@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::cluster::{NodeReply, UnreachableNode, broadcast, with_cluster};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, escape, join, number};
+use crate::format::{DisplayNodeId, escape, join, number};
 use crate::output::{Output, Page, RED, Render, Table};
 use crate::watch::WatchArgs;
 
@@ -160,7 +160,7 @@ enum SlotRole {
 /// The JSON form of a [`SlotView`].
 #[derive(Debug, Serialize)]
 struct NodeColumn {
-    node: NodeId,
+    node: DisplayNodeId,
     address: String,
     role: SlotRole,
     promised: Option<EpochOutput>,
@@ -172,7 +172,7 @@ struct NodeColumn {
     data: Option<DataOutput>,
     serves: bool,
     followed: Option<EpochOutput>,
-    in_sync: Vec<NodeId>,
+    in_sync: Vec<DisplayNodeId>,
     without_quorum: bool,
 }
 
@@ -180,7 +180,7 @@ impl NodeColumn {
     fn new(view: &SlotView, address: &str, role: SlotRole) -> Self {
         let accepted = view.accepted.as_ref();
         Self {
-            node: NodeId(view.node),
+            node: DisplayNodeId(view.node),
             address: escape(address),
             role,
             promised: view.promised.map(EpochOutput::new),
@@ -191,7 +191,7 @@ impl NodeColumn {
             data: view.data.map(DataOutput::new),
             serves: view.serves,
             followed: view.followed.map(EpochOutput::new),
-            in_sync: view.in_sync.iter().copied().map(NodeId).collect(),
+            in_sync: view.in_sync.iter().copied().map(DisplayNodeId).collect(),
             without_quorum: view.without_quorum,
         }
     }
@@ -246,14 +246,14 @@ impl NodeColumn {
 #[derive(Debug, Clone, Copy, Serialize)]
 struct EpochOutput {
     counter: u64,
-    node: NodeId,
+    node: DisplayNodeId,
 }
 
 impl EpochOutput {
     const fn new(epoch: SlotEpoch) -> Self {
         Self {
             counter: epoch.counter,
-            node: NodeId(epoch.node),
+            node: DisplayNodeId(epoch.node),
         }
     }
 }
@@ -285,8 +285,8 @@ impl DataOutput {
 struct ConfigOutput {
     version: u64,
     epoch: EpochOutput,
-    owner: NodeId,
-    replicas: Vec<NodeId>,
+    owner: DisplayNodeId,
+    replicas: Vec<DisplayNodeId>,
 }
 
 impl ConfigOutput {
@@ -294,8 +294,8 @@ impl ConfigOutput {
         Self {
             version: config.version,
             epoch: EpochOutput::new(config.epoch),
-            owner: NodeId(config.owner),
-            replicas: config.replicas.iter().copied().map(NodeId).collect(),
+            owner: DisplayNodeId(config.owner),
+            replicas: config.replicas.iter().copied().map(DisplayNodeId).collect(),
         }
     }
 }
@@ -304,7 +304,7 @@ fn or_dash(value: Option<impl Display>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-fn id_list(nodes: &[NodeId]) -> String {
+fn id_list(nodes: &[DisplayNodeId]) -> String {
     or_dash((!nodes.is_empty()).then(|| join(nodes, " ")))
 }
 
@@ -350,7 +350,7 @@ mod tests {
             };
             view.in_sync.extend(view.serves.then_some(node_id(1)));
             NodeReply {
-                node: NodeId(view.node),
+                node: DisplayNodeId(view.node),
                 address: format!("10.0.0.{node}:7400"),
                 result: Ok(view),
             }

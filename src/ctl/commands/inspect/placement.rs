@@ -4,25 +4,25 @@ use ratelimit_client::{KeyOwner, RingStatus};
 use serde::Serialize;
 
 use crate::cluster::find_member;
-use crate::format::{NodeId, escape};
+use crate::format::{DisplayNodeId, escape};
 use crate::output::{Page, RED};
 
 /// Fields are null if unknown.
 #[derive(Debug, Serialize)]
 pub(super) struct Placement {
     slot: u16,
-    owner: Option<NodeId>,
+    owner: Option<DisplayNodeId>,
     owner_address: Option<String>,
     epoch: Option<u64>,
     version: Option<u64>,
-    target: Option<NodeId>,
+    target: Option<DisplayNodeId>,
     /// Includes the owner.
     replicas: Vec<ReplicaOutput>,
 }
 
 #[derive(Debug, Serialize)]
 struct ReplicaOutput {
-    node: NodeId,
+    node: DisplayNodeId,
     address: Option<String>,
     owner: bool,
     /// Null if the owner did not respond.
@@ -35,8 +35,9 @@ impl Placement {
         let replica = |&node: &u128| {
             let is_owner = owner.is_some_and(|owner| owner.node == node);
             ReplicaOutput {
-                node: NodeId(node),
-                address: find_member(ring, NodeId(node)).map(|member| escape(&member.address)),
+                node: DisplayNodeId(node),
+                address: find_member(ring, DisplayNodeId(node))
+                    .map(|member| escape(&member.address)),
                 owner: is_owner,
                 in_sync: view
                     .in_sync
@@ -46,18 +47,18 @@ impl Placement {
         };
         Self {
             slot: view.slot,
-            owner: owner.map(|owner| NodeId(owner.node)),
+            owner: owner.map(|owner| DisplayNodeId(owner.node)),
             owner_address: owner.and_then(|owner| owner.address.as_deref()).map(escape),
             epoch: owner.map(|owner| owner.epoch),
             version: owner.map(|owner| owner.version),
-            target: view.target.map(NodeId),
+            target: view.target.map(DisplayNodeId),
             replicas: view.replicas.iter().map(replica).collect(),
         }
     }
 
     /// Returns the labeled values for [`Page::fields`].
     pub(super) fn fields(&self, page: &Page) -> Vec<(&'static str, String)> {
-        let describe = |node: NodeId, address: &Option<String>| match address {
+        let describe = |node: DisplayNodeId, address: &Option<String>| match address {
             Some(address) => format!("{} at {address}", node.uuid()),
             None => node.uuid(),
         };

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::cluster::find_member;
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, number};
+use crate::format::{DisplayNodeId, number};
 
 const INTERRUPTED_LEAVE_HINT: &str =
     "the node may not have left; check `ratelimitctl ring`, and restart it if it is still a member";
@@ -33,9 +33,8 @@ impl DrainGoal {
     fn is_reached(self, ring: &RingStatus) -> bool {
         match self {
             Self::Drained => ring.owned() == 0,
-            Self::Left => {
-                find_member(ring, NodeId(ring.node)).is_none_or(|own| own.state == NodeState::Left)
-            }
+            Self::Left => find_member(ring, DisplayNodeId(ring.node))
+                .is_none_or(|own| own.state == NodeState::Left),
         }
     }
 }
@@ -56,7 +55,10 @@ pub(super) fn check_other_node_exists(ring: &RingStatus) -> Result<(), CliError>
     if others.any(|other| is_up(other) && other.status.may_own_slots()) {
         return Ok(());
     }
-    let message = format!("no other node can take the slots of {}", NodeId(ring.node));
+    let message = format!(
+        "no other node can take the slots of {}",
+        DisplayNodeId(ring.node)
+    );
     let hint = "you can still stop the node: it keeps its counts and serves them after a restart";
     Err(CliError::message(Exit::Rejected, message).hint(hint))
 }
@@ -102,7 +104,10 @@ fn progress_line(ring: &RingStatus, initial_slots: u32, goal: DrainGoal) -> Stri
     let owned = ring.owned();
     let remaining = number(owned);
     let total = number(initial_slots.max(owned));
-    let line = format!("{}: {remaining} of {total} slots left", NodeId(ring.node));
+    let line = format!(
+        "{}: {remaining} of {total} slots left",
+        DisplayNodeId(ring.node)
+    );
     match goal {
         DrainGoal::Drained => line,
         DrainGoal::Left => format!("{line}; replicas left: {}", number(held_slots(ring))),

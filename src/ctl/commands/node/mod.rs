@@ -18,7 +18,7 @@ use serde::Serialize;
 use crate::cluster::{ClusterPoller, find_member, with_cluster};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, plural};
+use crate::format::{DisplayNodeId, plural};
 use crate::output::{self, Output, Page, Render};
 use crate::prompt::confirm;
 use crate::target::{resolve_node, with_member};
@@ -165,7 +165,7 @@ impl NodeArgs {
             } => {
                 let leave = async |admin: &Admin, ring: &RingStatus| {
                     drain::check_other_node_exists(ring)?;
-                    let node = NodeId(ring.node);
+                    let node = DisplayNodeId(ring.node);
                     let address = own_address(ring).unwrap_or("?");
                     let question = format!(
                         "{node} at {address} will hand off all its slots and leave the cluster. \
@@ -211,7 +211,7 @@ async fn check_ok_to_stop(
     target: &TargetNode,
     timeout: Duration,
 ) -> Result<NodeOutput, CliError> {
-    let own_id = async |_: &Admin, ring: &RingStatus| Ok(NodeId(ring.node));
+    let own_id = async |_: &Admin, ring: &RingStatus| Ok(DisplayNodeId(ring.node));
     let ask = async || target.with_admin(connector, own_id).await;
     let node = ok_to_stop::identify(ask, timeout).await?;
 
@@ -247,7 +247,7 @@ async fn hand_off_slots(
     no_wait: bool,
 ) -> Result<NodeOutput, CliError> {
     admin.node_command(goal.command()).await?;
-    let node = NodeId(ring.node);
+    let node = DisplayNodeId(ring.node);
     let pending = |slots, message, exit| NodeOutput {
         node,
         done: false,
@@ -310,7 +310,7 @@ async fn remove(
         "was removed. {}\n{REVOCATION_ADVICE}",
         removal.consequence()
     );
-    Ok(NodeOutput::done(NodeId(node), &message))
+    Ok(NodeOutput::done(DisplayNodeId(node), &message))
 }
 
 #[derive(Debug, clap::Args)]
@@ -325,10 +325,14 @@ struct TargetNode {
 }
 
 impl TargetNode {
-    async fn send(&self, connector: &Connector, command: NodeCommand) -> Result<NodeId, CliError> {
+    async fn send(
+        &self,
+        connector: &Connector,
+        command: NodeCommand,
+    ) -> Result<DisplayNodeId, CliError> {
         self.with_admin(connector, async |admin, ring| {
             admin.node_command(command).await?;
-            Ok(NodeId(ring.node))
+            Ok(DisplayNodeId(ring.node))
         })
         .await
     }
@@ -371,12 +375,12 @@ fn identifies_one_node(endpoint: &str, advertised: Option<&str>) -> bool {
 }
 
 fn own_address(ring: &RingStatus) -> Option<&str> {
-    Some(&find_member(ring, NodeId(ring.node))?.address)
+    Some(&find_member(ring, DisplayNodeId(ring.node))?.address)
 }
 
 #[derive(Debug, Serialize)]
 struct NodeOutput {
-    node: NodeId,
+    node: DisplayNodeId,
     done: bool,
     /// For `drain` and `leave`, the number of slots that the node still owns.
     slots: Option<u32>,
@@ -388,7 +392,7 @@ struct NodeOutput {
 }
 
 impl NodeOutput {
-    fn done(node: NodeId, message: &str) -> Self {
+    fn done(node: DisplayNodeId, message: &str) -> Self {
         Self {
             node,
             done: true,

@@ -8,16 +8,16 @@ use tokio::time::sleep;
 
 use crate::cluster::{ClusterPoller, ClusterSnapshot};
 use crate::error::CliError;
-use crate::format::NodeId;
+use crate::format::DisplayNodeId;
 
 /// A node that is unreachable for this long is not serving, so nothing is gained by waiting for it.
 const MAX_UNREACHABLE: Duration = Duration::from_secs(30);
 
 /// Asks the node for its ID, and retries for up to `timeout` if it cannot be reached.
 pub(super) async fn identify(
-    ask: impl AsyncFn() -> Result<NodeId, CliError>,
+    ask: impl AsyncFn() -> Result<DisplayNodeId, CliError>,
     timeout: Duration,
-) -> Result<NodeId, CliError> {
+) -> Result<DisplayNodeId, CliError> {
     let deadline = mono_now().plus(timeout.min(MAX_UNREACHABLE));
     loop {
         match ask().await {
@@ -32,7 +32,7 @@ pub(super) async fn identify(
 /// Polls the cluster until `node` can stop. After `timeout`, returns why it still cannot.
 pub(super) async fn wait(
     cluster: &mut ClusterPoller,
-    node: NodeId,
+    node: DisplayNodeId,
     timeout: Duration,
 ) -> Result<Option<String>, CliError> {
     let started = mono_now();
@@ -103,7 +103,7 @@ mod tests {
                 if is_first.replace(false) {
                     return Err(CliError::message(Exit::Unreachable, "no such host"));
                 }
-                Ok(NodeId(1))
+                Ok(DisplayNodeId(1))
             };
             assert_eq!(identify(ask, timeout).await.is_ok(), succeeds);
         }

@@ -4,7 +4,7 @@ use ratelimit_client::{NodeState, RingNode, RingStatus};
 
 use crate::cluster::{NodeReply, SlotAssignment, find_member, has_departed};
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, join, plural};
+use crate::format::{DisplayNodeId, join, plural};
 
 /// A planned removal of `member`.
 #[derive(Debug)]
@@ -128,8 +128,8 @@ impl<'a> Removal<'a> {
         ))
     }
 
-    const fn id(&self) -> NodeId {
-        NodeId(self.member.node)
+    const fn id(&self) -> DisplayNodeId {
+        DisplayNodeId(self.member.node)
     }
 
     fn evidence_of_life(&self) -> Option<String> {

@@ -24,7 +24,7 @@ use tokio::time::sleep;
 use crate::cluster::{ClusterPoller, ClusterSnapshot, NodeReply, with_cluster};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, PolicyHash, join};
+use crate::format::{DisplayNodeId, PolicyHash, join};
 use crate::output::{self, BOLD, GREEN, Output, Page, RED, Render};
 use crate::prompt::confirm;
 
@@ -321,7 +321,7 @@ fn explain_failure(error: Error) -> CliError {
 /// A node that does not have the applied policies yet.
 #[derive(Debug, PartialEq, Eq)]
 struct OutdatedNode {
-    id: NodeId,
+    id: DisplayNodeId,
     reachable: bool,
 }
 
@@ -516,7 +516,7 @@ mod tests {
     #[test]
     fn outdated_nodes_include_unreachable_ones() {
         let outdated = |node, reachable| OutdatedNode {
-            id: NodeId(node_id(node)),
+            id: DisplayNodeId(node_id(node)),
             reachable,
         };
         let mut replies = healthy(3);

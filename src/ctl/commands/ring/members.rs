@@ -5,19 +5,19 @@ use serde::Serialize;
 
 use super::or_unknown;
 use crate::cluster::SlotAssignment;
-use crate::format::{NodeId, PolicyHash, escape, number, or_blank};
+use crate::format::{DisplayNodeId, PolicyHash, escape, number, or_blank};
 use crate::output::{Page, Render, Table};
 
 #[derive(Debug, Serialize)]
 pub(super) struct MembersOutput {
     /// The node whose view this is.
-    queried: NodeId,
+    queried: DisplayNodeId,
     members: Vec<MemberRow>,
 }
 
 #[derive(Debug, Serialize)]
 struct MemberRow {
-    node: NodeId,
+    node: DisplayNodeId,
     address: String,
     state: &'static str,
     slots: u64,
@@ -30,16 +30,16 @@ impl MembersOutput {
     pub(super) fn new(ring: &RingStatus) -> Self {
         let slots = SlotAssignment::from_ring(ring);
         let row = |member: &RingNode| MemberRow {
-            node: NodeId(member.node),
+            node: DisplayNodeId(member.node),
             address: escape(&member.address),
             state: member.state.as_str(),
-            slots: slots.owned_by(NodeId(member.node)),
+            slots: slots.owned_by(DisplayNodeId(member.node)),
             boots: member.boot_counter,
             weight: member.weight,
             policies: member.policy_hash.map(PolicyHash),
         };
         Self {
-            queried: NodeId(ring.node),
+            queried: DisplayNodeId(ring.node),
             members: ring.nodes.iter().map(row).collect(),
         }
     }

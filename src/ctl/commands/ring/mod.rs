@@ -13,8 +13,8 @@ use crate::cluster::{
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{
-    NodeId, PolicyHash, bar, bytes, escape_truncated, forwarded_share, latency, number, or_blank,
-    percent,
+    DisplayNodeId, PolicyHash, bar, bytes, escape_truncated, forwarded_share, latency, number,
+    or_blank, percent,
 };
 use crate::output::{Output, Page, RED, Render, Table};
 use crate::target::OneNodeArgs;
@@ -150,7 +150,7 @@ struct RingOutput {
 /// The optional fields are null if the node is unreachable.
 #[derive(Debug, Serialize)]
 struct NodeRow {
-    node: NodeId,
+    node: DisplayNodeId,
     address: String,
     state: &'static str,
     reachable: bool,
@@ -202,8 +202,8 @@ impl NodeRow {
 
 #[derive(Debug, Serialize)]
 struct HandOffRow {
-    from: NodeId,
-    to: NodeId,
+    from: DisplayNodeId,
+    to: DisplayNodeId,
     slots: u32,
     step: HandOffStep,
     bytes: u64,
@@ -212,8 +212,8 @@ struct HandOffRow {
 impl HandOffRow {
     fn new(hand_off: &HandOff) -> Self {
         Self {
-            from: NodeId(hand_off.from),
-            to: NodeId(hand_off.to),
+            from: DisplayNodeId(hand_off.from),
+            to: DisplayNodeId(hand_off.to),
             slots: hand_off.slots,
             step: hand_off.step,
             bytes: hand_off.bytes,
@@ -393,7 +393,7 @@ impl Render for MovesOutput {
     }
 }
 
-fn id_or_none(node: Option<NodeId>) -> String {
+fn id_or_none(node: Option<DisplayNodeId>) -> String {
     node.map_or_else(|| "none".to_owned(), |node| node.to_string())
 }
 

@@ -9,7 +9,7 @@ use self::node::NodeStatusOutput;
 use crate::cluster::{ClusterSnapshot, Health, HealthState, NodeReply, NodeSummary, with_cluster};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, escape, join, number};
+use crate::format::{DisplayNodeId, escape, join, number};
 use crate::output::{GREEN, Output, Page, RED, Render, YELLOW};
 use crate::target::OneNodeArgs;
 use crate::watch::WatchArgs;
@@ -94,7 +94,7 @@ pub(super) struct FaultTolerance {
 
 #[derive(Debug, Serialize)]
 struct NodeHealth {
-    node: NodeId,
+    node: DisplayNodeId,
     address: String,
     /// The error, if the node did not respond.
     unreachable: Option<String>,

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::{SlotAssignment, damage_of, has_departed, lost_slots_warning};
 use crate::format::{
-    NodeId, PolicyHash, bytes, duration, escape, join, number, plural, with_percent,
+    DisplayNodeId, PolicyHash, bytes, duration, escape, join, number, plural, with_percent,
 };
 use crate::output::{GREEN, Page, RED, Render};
 
@@ -118,7 +118,7 @@ impl Serialize for NodeStatusOutput {
             .drain(..)
             .map(|link| {
                 json!({
-                    "node": NodeId(link.node),
+                    "node": DisplayNodeId(link.node),
                     "connected": link.connected,
                     "unacknowledged": link.unacknowledged,
                     "unsynced": link.unsynced,
@@ -130,7 +130,12 @@ impl Serialize for NodeStatusOutput {
             .vitals
             .links
             .drain(..)
-            .map(|link| json!({ "node": NodeId(link.node), "loss_percent": link.loss_percent }))
+            .map(|link| {
+                json!({
+                    "node": DisplayNodeId(link.node),
+                    "loss_percent": link.loss_percent,
+                })
+            })
             .collect();
         let mut json = serde_json::to_value(&status).map_err(serde::ser::Error::custom)?;
         json["address"] = json!(self.address);
@@ -237,7 +242,7 @@ struct ClusterSection {
     hand_offs: usize,
     policies: Option<PolicyHash>,
     /// The members whose policies differ from this node's.
-    other_policies: Vec<NodeId>,
+    other_policies: Vec<DisplayNodeId>,
     /// `None` if the node was too busy to report them.
     replicas: Option<ReplicaSection>,
 }
@@ -267,7 +272,7 @@ impl ClusterSection {
             policies: policies.map(PolicyHash),
             other_policies: members()
                 .filter(|member| differs(member.policy_hash))
-                .map(|member| NodeId(member.node))
+                .map(|member| DisplayNodeId(member.node))
                 .collect(),
             replicas: ring.replicas.as_ref().map(ReplicaSection::new),
         }
@@ -399,7 +404,10 @@ fn replication_fields(status: &NodeStatus, page: &Page) -> Vec<(&'static str, St
         } else {
             page.paint(RED, "disconnected")
         };
-        fields.push(("stream to", format!("{}: {state}", NodeId(link.node))));
+        fields.push((
+            "stream to",
+            format!("{}: {state}", DisplayNodeId(link.node)),
+        ));
     }
     fields
 }

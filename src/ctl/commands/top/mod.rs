@@ -27,7 +27,7 @@ use crate::cluster::{
 };
 use crate::connect::{Connector, block_on};
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, bytes, ellipsize, escape, forwarded_share, number, plural};
+use crate::format::{DisplayNodeId, bytes, ellipsize, escape, forwarded_share, number, plural};
 use crate::output::Output;
 
 const HELP: &str = "\
@@ -205,8 +205,8 @@ impl Dashboard {
         let hand_offs = cluster.hand_offs.iter().map(|hand_off| {
             format!(
                 "{} → {}  {}  {}  {}",
-                NodeId(hand_off.from),
-                NodeId(hand_off.to),
+                DisplayNodeId(hand_off.from),
+                DisplayNodeId(hand_off.to),
                 plural(hand_off.slots, "slot"),
                 hand_off.step,
                 bytes(hand_off.bytes)

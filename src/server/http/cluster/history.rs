@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use ratelimit_cluster::activity::append_sample;
-use ratelimit_cluster::overview::NodeId;
+use ratelimit_cluster::overview::DisplayNodeId;
 use ratelimit_core::protocol::admin::{
     ActivitySample, CheckCounts, FailureCounts, LatencyBucket, NodeActivity, PolicyActivity,
 };
@@ -95,7 +95,7 @@ pub(super) struct PolicyPoint {
 
 /// The samples of all nodes. They outlive the node that reported them.
 #[derive(Debug, Default)]
-pub(super) struct History(BTreeMap<NodeId, NodeHistory>);
+pub(super) struct History(BTreeMap<DisplayNodeId, NodeHistory>);
 
 #[derive(Debug, Default)]
 struct NodeHistory {
@@ -114,7 +114,7 @@ struct NodeHistory {
 
 impl History {
     /// Returns how many of a node's latest samples may be new.
-    pub(super) fn samples_wanted(&self, node: NodeId, now_ms: i64) -> u16 {
+    pub(super) fn samples_wanted(&self, node: DisplayNodeId, now_ms: i64) -> u16 {
         let Some((latest_end, _)) = self.0.get(&node).and_then(|node| node.samples.back()) else {
             return MAX_SAMPLES;
         };
@@ -126,7 +126,12 @@ impl History {
     }
 
     /// Records the result of polling `node`; `None` if it did not respond.
-    pub(super) fn record(&mut self, node: NodeId, now_ms: i64, traffic: Option<NodeTraffic>) {
+    pub(super) fn record(
+        &mut self,
+        node: DisplayNodeId,
+        now_ms: i64,
+        traffic: Option<NodeTraffic>,
+    ) {
         let node = self.0.entry(node).or_default();
         let previous_poll = node.polled_ms.replace(now_ms);
         let was_watched = previous_poll.is_some_and(|at| now_ms - at <= MAX_SAMPLE_AGE_MS);
@@ -181,7 +186,7 @@ impl History {
     /// second, and the first two minutes of the third.
     pub(super) fn missing_before_age_ms(
         &self,
-        node: NodeId,
+        node: DisplayNodeId,
         points: &[Point],
         now_ms: i64,
     ) -> Option<i64> {
@@ -315,8 +320,8 @@ fn clamp(ms: u64) -> i64 {
 mod tests {
     use super::*;
 
-    const A: NodeId = NodeId(1);
-    const B: NodeId = NodeId(2);
+    const A: DisplayNodeId = DisplayNodeId(1);
+    const B: DisplayNodeId = DisplayNodeId(2);
 
     /// Returns consecutive samples with these allowed checks per second. The last is `age_ms` old.
     fn traffic(boot_counter: u64, age_ms: u64, rates: &[u64]) -> NodeTraffic {
@@ -354,7 +359,7 @@ mod tests {
         points.iter().map(|point| point.rates.allowed).collect()
     }
 
-    fn missing(history: &History, node: NodeId, now_ms: i64) -> Option<i64> {
+    fn missing(history: &History, node: DisplayNodeId, now_ms: i64) -> Option<i64> {
         history.missing_before_age_ms(node, &history.points(now_ms), now_ms)
     }
 

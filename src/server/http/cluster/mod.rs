@@ -20,7 +20,9 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use ratelimit_client::ClientBuilder;
 use ratelimit_client::internal::call_admin;
-use ratelimit_cluster::overview::{ClusterPoller, ClusterSnapshot, NodeId, NodeReply, NodeReport};
+use ratelimit_cluster::overview::{
+    ClusterPoller, ClusterSnapshot, DisplayNodeId, NodeReply, NodeReport,
+};
 use ratelimit_core::protocol::admin::PolicySummary;
 use ratelimit_core::protocol::call::{self, AdminCall};
 use ratelimit_core::types::MonoTime;
@@ -152,7 +154,7 @@ struct CompletedPoll {
 struct ClusterData {
     /// The encoded [`ClusterView`].
     json: Bytes,
-    local_node: NodeId,
+    local_node: DisplayNodeId,
     /// One for every member, whether it has responded or not.
     replies: Vec<NodeReply<NodeReport>>,
     /// Sorted by name.

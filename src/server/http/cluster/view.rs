@@ -1,7 +1,7 @@
 //! The response bodies. Their doc comments are published in `/openapi.json`.
 
 use ratelimit_cluster::overview::{
-    ClusterSnapshot, Health, HealthState, NodeId, NodeSummary, unavailable_slots,
+    ClusterSnapshot, DisplayNodeId, Health, HealthState, NodeSummary, unavailable_slots,
 };
 use ratelimit_core::protocol::admin::{FailureCounts, FailureReason, NodeState, PolicySummary};
 use ratelimit_core::protocol::member_status::UnfitReason;
@@ -173,7 +173,7 @@ impl<'a> LimitsView<'a> {
 impl<'a> ClusterView<'a> {
     /// `policies` must be sorted by name. Only those are shown whose name `is_visible`.
     pub(super) fn new(
-        local: NodeId,
+        local: DisplayNodeId,
         cluster: &'a ClusterSnapshot<'_>,
         history: &'a History,
         policies: &'a [PolicySummary],
