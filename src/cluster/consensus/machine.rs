@@ -20,7 +20,7 @@ use super::force_recovery::ForceRecovery;
 use super::ignored::{IgnoreReason, IgnoredCounts};
 use super::message::{ConsensusMessage, SlotRejection};
 use super::owner::OwnerRole;
-use super::pacer::{Move, Pacer};
+use super::pacer::{Move, MovePacer};
 use super::proposal::{NewReplicas, ProposalOutcome, ProposalReason};
 use super::proposer::Proposer;
 use super::rebalancer::Rebalancer;
@@ -47,7 +47,7 @@ pub(crate) struct Consensus {
     failure_detector: FailureDetector,
     rebalancer: Rebalancer,
     replica_sets: ReplicaSetPlanner,
-    pacer: Pacer,
+    pacer: MovePacer,
     anti_entropy: AntiEntropy,
     contradictions: Contradictions,
     force_recovery: ForceRecovery,
@@ -90,7 +90,7 @@ impl Consensus {
         seed: u64,
     ) -> Self {
         Self {
-            pacer: Pacer::new(&config),
+            pacer: MovePacer::new(&config),
             cx: RoleContext::new(me, SlotTable::new(me, states), config, seed),
             acceptor: Acceptor::default(),
             proposer: Proposer::default(),

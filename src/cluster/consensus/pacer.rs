@@ -59,7 +59,7 @@ enum Urgency {
 
 /// Decides which moves may start, and how many at a time.
 #[derive(Debug)]
-pub(super) struct Pacer {
+pub(super) struct MovePacer {
     batch_slots: usize,
     /// How long a round takes without queueing: about as long as the quickest recent one.
     base_round: Duration,
@@ -73,7 +73,7 @@ pub(super) struct Pacer {
     is_cluster_empty: bool,
 }
 
-impl Pacer {
+impl MovePacer {
     pub(super) const fn new(config: &ConsensusConfig) -> Self {
         Self {
             batch_slots: config.initial_batch_slots,

@@ -151,7 +151,7 @@ fn is_served_in(engine: &Engine, slot: Slot, epoch: Epoch) -> bool {
 pub(super) struct SnapshotSender {
     engine: Arc<Engine>,
     writer: ChunkWriter,
-    pacer: Pacer,
+    pacer: BandwidthPacer,
 }
 
 impl SnapshotSender {
@@ -159,7 +159,7 @@ impl SnapshotSender {
         Self {
             engine,
             writer,
-            pacer: Pacer::new(bytes_per_second),
+            pacer: BandwidthPacer::new(bytes_per_second),
         }
     }
 
@@ -298,13 +298,13 @@ impl SnapshotSender {
 
 /// Limits the rate at which a transfer sends.
 #[derive(Debug)]
-struct Pacer {
+struct BandwidthPacer {
     bytes_per_second: u64,
     /// When the bytes sent so far would have been sent at that rate.
     due: MonoTime,
 }
 
-impl Pacer {
+impl BandwidthPacer {
     fn new(bytes_per_second: u64) -> Self {
         Self {
             bytes_per_second: bytes_per_second.max(1),
