@@ -78,9 +78,9 @@ pub(crate) enum Frontend {
 
 const FRONTEND_COUNT: usize = Frontend::Resp as usize + 1;
 
-/// How a check ended. See [`CheckCounts`].
+/// How a check ended for its caller. See [`CheckCounts`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CheckOutcome {
+pub(crate) enum CallerOutcome {
     Allowed,
     /// Allowed, but a would-be denial.
     ShadowDenied,
@@ -91,7 +91,7 @@ pub(crate) enum CheckOutcome {
     Uncounted,
 }
 
-impl CheckOutcome {
+impl CallerOutcome {
     #[inline]
     pub(crate) const fn of(result: &CheckResult) -> Self {
         match result {
@@ -146,20 +146,20 @@ pub(crate) struct Tally {
 
 impl Tally {
     #[inline]
-    fn record(&mut self, outcome: CheckOutcome) {
+    fn record(&mut self, outcome: CallerOutcome) {
         match outcome {
-            CheckOutcome::Allowed => self.checks.allowed += 1,
-            CheckOutcome::ShadowDenied => {
+            CallerOutcome::Allowed => self.checks.allowed += 1,
+            CallerOutcome::ShadowDenied => {
                 self.checks.allowed += 1;
                 self.checks.shadow_denied += 1;
             }
-            CheckOutcome::Denied => self.checks.denied += 1,
-            CheckOutcome::Degraded => self.checks.degraded += 1,
-            CheckOutcome::Failed(reason) => {
+            CallerOutcome::Denied => self.checks.denied += 1,
+            CallerOutcome::Degraded => self.checks.degraded += 1,
+            CallerOutcome::Failed(reason) => {
                 self.checks.failed += 1;
                 self.failures.record(reason, 1);
             }
-            CheckOutcome::Uncounted => {}
+            CallerOutcome::Uncounted => {}
         }
     }
 
@@ -230,7 +230,7 @@ impl ActivityRecorder {
     pub(crate) fn record<'a>(
         &self,
         frontend: Frontend,
-        requests: impl IntoIterator<Item = (&'a CheckPolicies, impl IntoIterator<Item = CheckOutcome>)>,
+        requests: impl IntoIterator<Item = (&'a CheckPolicies, impl IntoIterator<Item = CallerOutcome>)>,
         latency: Option<Duration>,
     ) {
         let stripe = THREAD_STRIPE.with(|&index| &self.stripes[index]);
@@ -368,7 +368,7 @@ impl RecentActivity {
     fn record(
         &mut self,
         policies: &CheckPolicies,
-        outcomes: impl IntoIterator<Item = CheckOutcome>,
+        outcomes: impl IntoIterator<Item = CallerOutcome>,
     ) {
         let mut outcomes = outcomes.into_iter();
         for (name, checks) in &policies.0 {
@@ -383,10 +383,10 @@ impl RecentActivity {
 
     /// Counts a check of a policy that may have no entry yet. Names that do not exist get none, so
     /// that they cannot crowd out the others.
-    fn record_first(&mut self, name: &PolicyName, outcome: CheckOutcome) {
+    fn record_first(&mut self, name: &PolicyName, outcome: CallerOutcome) {
         let tally = match outcome {
-            CheckOutcome::Uncounted => return,
-            CheckOutcome::Failed(FailureReason::UnknownPolicy) => &mut self.unknown,
+            CallerOutcome::Uncounted => return,
+            CallerOutcome::Failed(FailureReason::UnknownPolicy) => &mut self.unknown,
             _ if self.by_policy.len() >= MAX_POLICIES_PER_STRIPE => &mut self.unknown,
             _ => self.by_policy.entry(name.clone()).or_default(),
         };

@@ -15,7 +15,7 @@ use ratelimit_core::runtime::containment::Contained;
 use ratelimit_core::types::{MonoTime, Role};
 
 use super::Dispatcher;
-use super::activity::CheckOutcome;
+use super::activity::CallerOutcome;
 use crate::admission::Admission;
 use crate::auth::Permission;
 
@@ -63,7 +63,7 @@ fn execute(
         match &response {
             ResponseBody::Failed(error @ WireError::Overloaded { .. }) => call.reject(error),
             _ if is_long_poll => {}
-            _ => call.finish([CheckOutcome::of_response(&response)], arrived),
+            _ => call.finish([CallerOutcome::of_response(&response)], arrived),
         }
         response
     })
@@ -96,7 +96,7 @@ fn start_waiter(
         .command(&command, timeout, dispatcher.hop());
     Box::pin(async move {
         let response = finish(&dispatcher, pending, timeout).await;
-        let outcome = CheckOutcome::of_waiter(&response);
+        let outcome = CallerOutcome::of_waiter(&response);
         dispatcher.record([(&policies, [outcome])], None);
         response
     })

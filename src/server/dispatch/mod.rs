@@ -44,7 +44,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 
-use self::activity::{ActivityRecorder, CheckOutcome, CheckPolicies, Frontend};
+use self::activity::{ActivityRecorder, CallerOutcome, CheckPolicies, Frontend};
 use self::backend::{Backend, MetricsSource};
 pub(crate) use self::checks::{
     CheckBatch, CheckTerms, LateTask, MAX_WAIT_FOR_BATCH, PartialResults,
@@ -432,7 +432,7 @@ impl Dispatcher {
 
     /// Records that all checks of a request have got `error` without being started.
     pub(crate) fn record_rejection(&self, policies: &CheckPolicies, error: &WireError) {
-        let outcomes = iter::repeat(CheckOutcome::of_error(error));
+        let outcomes = iter::repeat(CallerOutcome::of_error(error));
         self.record([(policies, outcomes)], None);
     }
 
@@ -444,7 +444,7 @@ impl Dispatcher {
 
     /// Records an Envoy request whose domain is missing from the policy file.
     pub(crate) fn record_unknown_domain(&self) {
-        let outcome = CheckOutcome::Failed(FailureReason::UnknownPolicy);
+        let outcome = CallerOutcome::Failed(FailureReason::UnknownPolicy);
         self.record([(&CheckPolicies::unnamed(), [outcome])], None);
     }
 
@@ -461,7 +461,7 @@ impl Dispatcher {
     /// overload.
     pub(crate) fn record<'a>(
         &self,
-        requests: impl IntoIterator<Item = (&'a CheckPolicies, impl IntoIterator<Item = CheckOutcome>)>,
+        requests: impl IntoIterator<Item = (&'a CheckPolicies, impl IntoIterator<Item = CallerOutcome>)>,
         arrived: Option<MonoTime>,
     ) {
         let latency = arrived.map(|arrived| self.now().since(arrived));
@@ -534,7 +534,7 @@ impl AdmittedChecks<'_> {
     /// Waits for the results of their `batch`, and records them.
     pub(crate) async fn finish(self, batch: CheckBatch) -> Vec<CheckResult> {
         let results = batch.finish(self.call.dispatcher, self.terms.timeout).await;
-        let outcomes = results.iter().map(CheckOutcome::of);
+        let outcomes = results.iter().map(CallerOutcome::of);
         self.call.finish(outcomes, self.admitted_at);
         results
     }
@@ -552,7 +552,7 @@ impl InFlightCall<'_> {
         self.dispatcher.record_rejection(&policies, error);
     }
 
-    fn finish(mut self, outcomes: impl IntoIterator<Item = CheckOutcome>, arrived: MonoTime) {
+    fn finish(mut self, outcomes: impl IntoIterator<Item = CallerOutcome>, arrived: MonoTime) {
         let policies = mem::take(&mut self.policies);
         self.dispatcher
             .record([(&policies, outcomes)], Some(arrived));

@@ -18,7 +18,7 @@ use ratelimit_engine::{CheckMode, PendingDecision};
 use super::framing::{ResponseEncoder, encode_error};
 use super::pending::{PendingRequest, PendingResponses};
 use crate::auth::{Caller, Permission};
-use crate::dispatch::activity::{CheckOutcome, CheckPolicies};
+use crate::dispatch::activity::{CallerOutcome, CheckPolicies};
 use crate::dispatch::{
     CheckBatch, CheckTerms, Dispatcher, MAX_WAIT_FOR_BATCH, PartialResults, start_command,
     start_provisional,
@@ -294,7 +294,7 @@ impl RequestBatch<'_> {
                 .encode_decisions(request.id, results_of(request), self.output);
         }
         let answered = group.requests.iter().map(|request| {
-            let outcomes = results_of(request).iter().map(CheckOutcome::of);
+            let outcomes = results_of(request).iter().map(CallerOutcome::of);
             (&request.policies, outcomes)
         });
         dispatcher.record(answered, Some(self.arrived));

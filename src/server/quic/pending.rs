@@ -24,7 +24,7 @@ use tokio::time::sleep;
 use super::framing::{ResponseEncoder, encode_error};
 use super::long_requests::LongRequests;
 use crate::admission::Permit;
-use crate::dispatch::activity::{CheckOutcome, CheckPolicies};
+use crate::dispatch::activity::{CallerOutcome, CheckPolicies};
 use crate::dispatch::{Dispatcher, LateTask, MAX_WAIT_FOR_BATCH, contain_command, poll_once};
 
 /// Long polls per stream. Clients use one, and each can produce a large response at any time.
@@ -98,8 +98,8 @@ impl PendingRequest {
         self.outstanding + self.unsent.len()
     }
 
-    fn outcomes(&self) -> (&CheckPolicies, impl Iterator<Item = CheckOutcome>) {
-        (&self.policies, self.results.iter().map(CheckOutcome::of))
+    fn outcomes(&self) -> (&CheckPolicies, impl Iterator<Item = CallerOutcome>) {
+        (&self.policies, self.results.iter().map(CallerOutcome::of))
     }
 }
 

@@ -10,7 +10,7 @@ use ratelimit_engine::{CheckMode, OWNER_UNREACHABLE};
 use super::*;
 use crate::Dispatcher;
 use crate::admission::OVERLOADED;
-use crate::dispatch::activity::{CheckOutcome, CheckPolicies, Frontend};
+use crate::dispatch::activity::{CallerOutcome, CheckPolicies, Frontend};
 use crate::dispatch::poll_once;
 
 const LONG: Duration = Duration::from_secs(3600);
@@ -121,7 +121,7 @@ fn a_latency_is_reported_at_most_a_tenth_too_high() {
     let dispatcher = idle_dispatcher();
     let recorder = dispatcher.activity();
     let policies = CheckPolicies::of(&[single_check("api", "k")]);
-    let requests = [(&policies, [CheckOutcome::Allowed]); 3];
+    let requests = [(&policies, [CallerOutcome::Allowed]); 3];
     let reported = |us| {
         let latency = Duration::from_micros(us);
         recorder.record(Frontend::Http, requests, Some(latency));
@@ -160,7 +160,7 @@ fn a_would_be_denial_is_also_allowed_unless_it_is_degraded() {
 
     let dispatcher = idle_dispatcher();
     let recorder = dispatcher.activity();
-    let outcomes = results.iter().map(CheckOutcome::of);
+    let outcomes = results.iter().map(CallerOutcome::of);
     let policies = CheckPolicies::of(&checks);
     recorder.record(Frontend::Http, [(&policies, outcomes)], None);
 

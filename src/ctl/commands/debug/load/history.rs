@@ -12,7 +12,7 @@ use ratelimit_server::cli::output_file::{FileKind, OutputFile, ReplaceArgs};
 use tokio::sync::mpsc;
 
 use super::keys::write_key_name;
-use super::stats::CheckOutcome;
+use super::stats::LoadOutcome;
 use crate::error::CliError;
 
 const RECORDS_PER_CHUNK: usize = 512;
@@ -29,7 +29,7 @@ pub(super) struct HistoryRecord {
     pub(super) sent_ns: u64,
     /// Taken just after the call returned.
     pub(super) received_ns: u64,
-    pub(super) outcome: CheckOutcome,
+    pub(super) outcome: LoadOutcome,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -132,11 +132,11 @@ fn write_lines(
                 record.sent_ns, record.received_ns
             )?;
             match record.outcome {
-                CheckOutcome::Decided { allowed, source } => writeln!(
+                LoadOutcome::Decided { allowed, source } => writeln!(
                     file,
                     r#""allowed":{allowed},"source":"{source}","error":null}}"#
                 )?,
-                CheckOutcome::Failed(label) => {
+                LoadOutcome::Failed(label) => {
                     writeln!(file, r#""allowed":null,"source":null,"error":"{label}"}}"#)?;
                 }
             }
@@ -155,13 +155,13 @@ mod tests {
 
     use super::*;
 
-    const ALLOWED: CheckOutcome = CheckOutcome::Decided {
+    const ALLOWED: LoadOutcome = LoadOutcome::Decided {
         allowed: true,
         source: Source::Owner,
     };
 
     /// Writes a record for each outcome, with the keys 0, 1, ….
-    async fn write_history(path: &Path, outcomes: &[CheckOutcome]) -> Result<(), HistoryError> {
+    async fn write_history(path: &Path, outcomes: &[LoadOutcome]) -> Result<(), HistoryError> {
         let writer = HistoryWriter::create(path, ReplaceArgs::default(), "a\"b", 3).unwrap();
         let mut recorder = writer.recorder();
         for (key, &outcome) in (0..).zip(outcomes) {
@@ -188,7 +188,7 @@ mod tests {
     #[tokio::test]
     async fn lines_contain_the_request_and_its_outcome() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let outcomes = [ALLOWED, CheckOutcome::Failed("timeout")];
+        let outcomes = [ALLOWED, LoadOutcome::Failed("timeout")];
         write_history(file.path(), &outcomes).await.unwrap();
         let expected = concat!(
             r#"{"policy":"a\"b","key":"key-0","cost":3,"sent_ns":10,"received_ns":25,"allowed":true,"source":"owner","error":null}"#,

@@ -21,7 +21,7 @@ const MAX_LATENCY_NS: u64 = 60_000_000_000;
 
 /// The result of one check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CheckOutcome {
+pub(super) enum LoadOutcome {
     Decided {
         allowed: bool,
         source: Source,
@@ -30,7 +30,7 @@ pub(super) enum CheckOutcome {
     Failed(&'static str),
 }
 
-impl CheckOutcome {
+impl LoadOutcome {
     pub(super) fn new(result: &Result<Decision, Error>) -> Self {
         match result {
             Ok(decision) => Self::Decided {
@@ -81,11 +81,11 @@ pub(super) struct LiveCounters {
 }
 
 impl LiveCounters {
-    pub(super) fn record(&self, outcome: CheckOutcome) {
+    pub(super) fn record(&self, outcome: LoadOutcome) {
         let counter = match outcome {
-            CheckOutcome::Decided { allowed: true, .. } => &self.allowed,
-            CheckOutcome::Decided { allowed: false, .. } => &self.denied,
-            CheckOutcome::Failed(_) => &self.errors,
+            LoadOutcome::Decided { allowed: true, .. } => &self.allowed,
+            LoadOutcome::Decided { allowed: false, .. } => &self.denied,
+            LoadOutcome::Failed(_) => &self.errors,
         };
         // There is only one writer, so the increment need not be atomic.
         counter.store(counter.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
@@ -150,12 +150,12 @@ impl LoadStats {
         }
     }
 
-    pub(super) fn record_outcome(&mut self, outcome: CheckOutcome) {
+    pub(super) fn record_outcome(&mut self, outcome: LoadOutcome) {
         match outcome {
-            CheckOutcome::Decided { source, .. } => {
+            LoadOutcome::Decided { source, .. } => {
                 self.leased += u64::from(source == Source::Leased);
             }
-            CheckOutcome::Failed(label) => *self.errors_by_label.entry(label).or_default() += 1,
+            LoadOutcome::Failed(label) => *self.errors_by_label.entry(label).or_default() += 1,
         }
     }
 

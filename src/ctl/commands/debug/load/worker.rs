@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::args::LoadArgs;
 use super::history::{HistoryRecord, HistoryRecorder, WriterStopped};
 use super::keys::{KeyGenerator, write_key_name};
-use super::stats::{CheckOutcome, LiveCounters, LoadStats};
+use super::stats::{LiveCounters, LoadOutcome, LoadStats};
 
 /// The pause after a failed request, which avoids a busy loop while a node is down.
 const ERROR_BACKOFF: Duration = Duration::from_millis(10);
@@ -242,7 +242,7 @@ impl RequestStart {
 struct CheckBatch {
     keys: Vec<u64>,
     key_names: Vec<String>,
-    outcomes: Vec<CheckOutcome>,
+    outcomes: Vec<LoadOutcome>,
 }
 
 impl CheckBatch {
@@ -264,7 +264,7 @@ impl CheckBatch {
     }
 
     fn has_error(&self) -> bool {
-        let is_error = |outcome: &CheckOutcome| matches!(outcome, CheckOutcome::Failed(_));
+        let is_error = |outcome: &LoadOutcome| matches!(outcome, LoadOutcome::Failed(_));
         self.outcomes.iter().any(is_error)
     }
 
@@ -274,12 +274,12 @@ impl CheckBatch {
         self.outcomes.clear();
         if let [key] = &self.key_names[..] {
             let result = client.check(policy, key).cost(cost).await;
-            self.outcomes.push(CheckOutcome::new(&result));
+            self.outcomes.push(LoadOutcome::new(&result));
         } else {
             let keys = self.key_names.iter();
             let checks = keys.map(|key| Check::new(policy, key).cost(cost));
             let results = client.check_batch(checks).await;
-            self.outcomes.extend(results.iter().map(CheckOutcome::new));
+            self.outcomes.extend(results.iter().map(LoadOutcome::new));
         }
     }
 }
