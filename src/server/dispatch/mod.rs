@@ -11,7 +11,11 @@
 //! HTTP and gRPC call [`Dispatcher::decide`] and [`Dispatcher::command`], which wait for the result.
 //! QUIC streams and Redis connections go on reading, so they start checks and collect the results
 //! later.
+//!
+//! [`backend`] is the interface to the limiter, and [`activity`] records outcomes and latencies.
 
+pub(crate) mod activity;
+pub(crate) mod backend;
 mod checks;
 mod command;
 mod provisional;
@@ -40,15 +44,15 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 
+use self::activity::{ActivityRecorder, CallerOutcome, CheckPolicies, Frontend};
+use self::backend::{Backend, MetricsSource};
 pub(crate) use self::checks::{
     CheckBatch, CheckTerms, LateTask, MAX_WAIT_FOR_BATCH, PartialResults,
 };
 pub(crate) use self::command::{contain_command, start_command};
 pub(crate) use self::provisional::start_provisional;
-use super::activity::{ActivityRecorder, CheckOutcome, CheckPolicies, Frontend};
 use super::admission::{Admission, OVERLOADED, ServerLimits};
 use super::auth::{AccessError, Caller, Permission};
-use super::backend::{Backend, MetricsSource};
 use super::shutdown::ShutdownSignal;
 
 /// How often a request that waits to be admitted looks for room.
@@ -428,7 +432,7 @@ impl Dispatcher {
 
     /// Records that all checks of a request have got `error` without being started.
     pub(crate) fn record_rejection(&self, policies: &CheckPolicies, error: &WireError) {
-        let outcomes = iter::repeat(CheckOutcome::of_error(error));
+        let outcomes = iter::repeat(CallerOutcome::of_error(error));
         self.record([(policies, outcomes)], None);
     }
 
@@ -440,7 +444,7 @@ impl Dispatcher {
 
     /// Records an Envoy request whose domain is missing from the policy file.
     pub(crate) fn record_unknown_domain(&self) {
-        let outcome = CheckOutcome::Failed(FailureReason::UnknownPolicy);
+        let outcome = CallerOutcome::Failed(FailureReason::UnknownPolicy);
         self.record([(&CheckPolicies::unnamed(), [outcome])], None);
     }
 
@@ -457,7 +461,7 @@ impl Dispatcher {
     /// overload.
     pub(crate) fn record<'a>(
         &self,
-        requests: impl IntoIterator<Item = (&'a CheckPolicies, impl IntoIterator<Item = CheckOutcome>)>,
+        requests: impl IntoIterator<Item = (&'a CheckPolicies, impl IntoIterator<Item = CallerOutcome>)>,
         arrived: Option<MonoTime>,
     ) {
         let latency = arrived.map(|arrived| self.now().since(arrived));
@@ -530,7 +534,7 @@ impl AdmittedChecks<'_> {
     /// Waits for the results of their `batch`, and records them.
     pub(crate) async fn finish(self, batch: CheckBatch) -> Vec<CheckResult> {
         let results = batch.finish(self.call.dispatcher, self.terms.timeout).await;
-        let outcomes = results.iter().map(CheckOutcome::of);
+        let outcomes = results.iter().map(CallerOutcome::of);
         self.call.finish(outcomes, self.admitted_at);
         results
     }
@@ -548,7 +552,7 @@ impl InFlightCall<'_> {
         self.dispatcher.record_rejection(&policies, error);
     }
 
-    fn finish(mut self, outcomes: impl IntoIterator<Item = CheckOutcome>, arrived: MonoTime) {
+    fn finish(mut self, outcomes: impl IntoIterator<Item = CallerOutcome>, arrived: MonoTime) {
         let policies = mem::take(&mut self.policies);
         self.dispatcher
             .record([(&policies, outcomes)], Some(arrived));

@@ -22,6 +22,7 @@ mod problem;
 mod request;
 mod response;
 mod routes;
+mod service;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -55,15 +56,16 @@ pub(crate) use self::not_ready::serve_not_ready;
 use self::problem::{ApiError, HttpCounters, Problem};
 use self::request::{HttpLimits, MAX_TIMEOUT, truncate};
 use self::response::ResponseRenderer;
-use self::routes::{HttpService, RouteTable, Routes};
+use self::routes::{RouteTable, Routes};
+use self::service::HttpService;
 use self::streams::StreamLimiter;
-use super::activity::Frontend;
+use super::admission::preauth::{self, PreAuth};
 use super::auth::Authenticator;
 use super::dispatch::Dispatcher;
+use super::dispatch::activity::Frontend;
+use super::frontend::tcp::{HandshakeFailed, TcpFrontend, TlsListener};
 use super::grpc::{self, EnvoyCounters, GrpcSetup};
-use super::preauth::{self, PreAuth};
 use super::shutdown::ShutdownSignal;
-use super::tcp::{HandshakeFailed, TcpFrontend, TlsListener};
 
 /// Served on both listeners, because load balancers probe the port that they send requests to.
 const PROBE_PATHS: [&str; 2] = ["/healthz", "/readyz"];

@@ -1,0 +1,87 @@
+//! Waits for this node's slots to move away, before it leaves the cluster or shuts down.
+//!
+//! Nothing here moves a slot. The node announces a new status, and its peers then take its slots.
+
+use std::sync::Arc;
+
+use ratelimit_core::protocol::admin::HandOffStep;
+use ratelimit_core::protocol::member_status::ReplicaEligibility;
+use ratelimit_engine::Engine;
+use tokio::sync::oneshot;
+
+use crate::consensus::Consensus;
+use crate::controller::coordinator::Coordinator;
+use crate::controller::topology::placement::holds_slots;
+
+/// What is waiting for the end of a drain. A shutdown can begin while the node is leaving.
+#[derive(Debug)]
+pub(in crate::controller) struct Drain {
+    engine: Arc<Engine>,
+    /// A shutdown that is waiting for this node's slots to move away.
+    shutdown_reply: Option<oneshot::Sender<bool>>,
+}
+
+impl Drain {
+    pub(in crate::controller) const fn new(engine: Arc<Engine>) -> Self {
+        Self {
+            engine,
+            shutdown_reply: None,
+        }
+    }
+
+    /// Starts the drain before a shutdown. `reply` later gets whether all slots were handed over.
+    pub(in crate::controller) async fn begin_shutdown(
+        &mut self,
+        reply: oneshot::Sender<bool>,
+        coordinator: &mut Coordinator,
+    ) {
+        self.shutdown_reply = Some(reply);
+        // This hands over ownership only, and unlike a drain it is not paced. Whether the node
+        // remains a replica is still up to the operator's last command.
+        coordinator.set_stopping().await;
+        self.advance(coordinator).await;
+    }
+
+    /// Completes what is waiting for this node's slots to move away: a `leave` command once it
+    /// holds none, and a shutdown once it has handed over all that it should, or cannot go on.
+    pub(in crate::controller) async fn advance(&mut self, coordinator: &mut Coordinator) {
+        let status = coordinator.members().status();
+        let is_leaving = status.replica == ReplicaEligibility::Leaving && !coordinator.is_removed();
+        if !is_leaving && self.shutdown_reply.is_none() {
+            return;
+        }
+
+        let local = coordinator.members().local_node();
+        let consensus = coordinator.consensus();
+        let owns_nothing = consensus.owned_count() == 0 && !has_incoming_moves(consensus);
+        let has_replicas = holds_slots(consensus, local);
+        if is_leaving && owns_nothing && !has_replicas {
+            tracing::info!("left the cluster: this node holds no slots and can be stopped");
+            coordinator
+                .set_replica_eligibility(ReplicaEligibility::Left)
+                .await;
+        }
+
+        // An operator expects that drained nodes can be stopped together. Their slots would lose
+        // their quorum if two of them exited with replicas that were still to move.
+        let is_giving_up_replicas = status.is_draining()
+            && has_replicas
+            && !coordinator.placement().keeps_replicas_on(local);
+        let is_done = owns_nothing && !is_giving_up_replicas;
+
+        // A hand-off needs a working disk here, and a peer that takes slots.
+        let is_stuck =
+            self.engine.fail_stop().is_tripped() || !coordinator.members().has_active_peer();
+        if let Some(reply) = self.shutdown_reply.take_if(|_| is_done || is_stuck) {
+            reply.send(owns_nothing).ok();
+        }
+    }
+}
+
+/// Whether slots are moving to this node. Moves that began before a drain run to completion.
+fn has_incoming_moves(consensus: &Consensus) -> bool {
+    consensus
+        .progress()
+        .iter()
+        .any(|progress| progress.from != progress.to && progress.step != HandOffStep::CatchUp)
+}
