@@ -10,7 +10,7 @@ use ratelimit_core::types::{Grant, GrantedPermits, RefundTag};
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
 use super::quarantine::{self, QuarantineLeft};
-use super::{blocks, checks, outcomes, overrides, records};
+use super::{blocks, checks, conversion, outcomes, overrides, records};
 use crate::table::query::{
     AppliedCharge, AppliedUpdate, CheckOutcome, KeyUnavailable, KeyUpdate, NoVerdict, UpdateError,
 };
@@ -71,7 +71,7 @@ pub(crate) fn charge(key: &mut LockedKey<'_>) -> Result<AppliedCharge, UpdateErr
     if cost == 0 {
         // This changes nothing, so a copy will do. A peek would ask for a concurrency permit.
         records::follow_policy_change(key, found, &effective);
-        let mut copy = records::state(key, found, &effective).into_owned();
+        let mut copy = conversion::state(key, found, &effective).into_owned();
         let verdict = copy.charge(limits, 0, effective.context);
         let outcome = charge_outcome(key, verdict, limits);
         return Ok(AppliedCharge::uncounted(outcome));
@@ -289,7 +289,7 @@ pub(crate) fn set_usage(
     if effective.lacks_wall_time() {
         return Err(KeyUnavailable::UntrustedClock.into());
     }
-    if found.is_some_and(|index| records::needs_text_to_convert(key, index, &effective)) {
+    if found.is_some_and(|index| conversion::needs_text_to_convert(key, index, &effective)) {
         return Err(UpdateError::NeedsText);
     }
 

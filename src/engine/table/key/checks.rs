@@ -11,7 +11,7 @@ use ratelimit_core::types::StateId;
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
 use super::quarantine::{self, QuarantineLeft};
-use super::{blocks, outcomes, overrides, records};
+use super::{blocks, conversion, outcomes, overrides, records};
 use crate::table::query::{KeyUnavailable, NoVerdict, StampedVerdict};
 use crate::table::stripe::prefetch::prefetch;
 use crate::table::stripe::record_map::{RecordIndex, StateFlags};
@@ -81,7 +81,7 @@ pub(crate) fn peek(key: &mut LockedKey<'_>) -> Result<StampedVerdict, NoVerdict>
     }
 
     let limits = effective.limits();
-    let state = records::state(key, found, &effective);
+    let state = conversion::state(key, found, &effective);
     let verdict = allow_for_settlements(key, verdict, &state, limits, effective.context);
     Ok(outcomes::decided_without_change(key, verdict, limits))
 }
@@ -95,7 +95,7 @@ pub(super) fn preview(
     require_counted(key, found, effective)?;
     require_decidable(key, found, effective)?;
     records::follow_policy_change(key, found, effective);
-    let state = records::state(key, found, effective);
+    let state = conversion::state(key, found, effective);
     let mut verdict = state
         .peek(effective.limits(), key.query.cost, effective.context)
         .map_err(NoVerdict::CostAboveLimit)?;

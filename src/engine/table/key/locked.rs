@@ -74,6 +74,17 @@ impl<'a> LockedKey<'a> {
         self.state(index).layers()
     }
 
+    /// Whether the key has live counts or open reservations.
+    pub(super) fn has_usage(&self, index: RecordIndex) -> bool {
+        self.state(index).counts_expire_at() > self.now
+            || self
+                .stripe
+                .reservations(self.query.id)
+                .summary(self.now)
+                .count
+                > 0
+    }
+
     /// The tag of the grants that the key now gets, if it has these `counters`.
     #[inline]
     pub(super) fn refund_tag(

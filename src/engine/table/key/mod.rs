@@ -18,14 +18,18 @@
 //! | `blocks.rs` | Is it blocked? |
 //! | `quarantine.rs` | Can its counts be trusted? |
 //! | `records.rs` | Does it have a record that fits those limits? |
+//! | `conversion.rs` | How does its usage carry over to them? |
+//! | `names.rs` | Must its record store its name? |
 //! | `outcomes.rs` | Which commit must the response wait for? |
 
 mod adjustments;
 mod blocks;
 mod checks;
+mod conversion;
 mod effective_limits;
 mod leases;
 mod locked;
+mod names;
 mod outcomes;
 mod overrides;
 mod quarantine;
@@ -42,10 +46,10 @@ pub(crate) use blocks::known_block;
 pub(crate) use checks::{check, check_prefetched, peek};
 pub(crate) use leases::lease;
 pub(crate) use locked::LockedKey;
+pub(crate) use names::refresh_name;
 pub(crate) use overrides::{change_override, lift_inline_pause, overrides_in_force, pause};
 pub(crate) use quarantine::may_be_quarantined;
 pub(crate) use reads::{inspect, limits, usage};
-pub(crate) use records::refresh_name;
 pub(crate) use reservations::reserve;
 pub(crate) use shadow::{decide_shadow, update_shadow};
 pub(crate) use waiters::take_turn;

@@ -5,7 +5,7 @@ use ratelimit_core::policy::KeyOverride;
 
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
-use super::records::Access;
+use super::names::{self, Access};
 use super::{blocks, quarantine, records};
 use crate::table::query::{LayerChange, UpdateError};
 use crate::table::stripe::record_map::RecordIndex;
@@ -103,5 +103,5 @@ pub(super) fn change_layers(
     let now = key.now;
     key.stripe
         .modify_and_reindex(index, |state| state.change_layers(now, change));
-    records::update_name(key, index, Access::NotCounting);
+    names::update_name(key, index, Access::NotCounting);
 }

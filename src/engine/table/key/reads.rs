@@ -5,7 +5,7 @@ use ratelimit_core::policy::Limits;
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
 use super::quarantine::{self, QuarantineLeft};
-use super::{overrides, records, shadow};
+use super::{conversion, overrides, records, shadow};
 use crate::table::query::{KeyDetails, KeyUsage, UpdateError};
 use crate::table::stripe::record_map::RecordIndex;
 
@@ -34,7 +34,7 @@ fn key_usage(
     KeyUsage {
         limits: match limits.as_slice() {
             [] => Vec::new(),
-            _ => records::state(key, found, effective).usage(limits, &effective.context),
+            _ => conversion::state(key, found, effective).usage(limits, &effective.context),
         },
         block: layers.describe_block(key.query.policy, key.query.limits, key.now),
         tier: tier.map(|(name, _)| name.clone()),
@@ -46,7 +46,7 @@ pub(crate) fn inspect(key: &mut LockedKey<'_>) -> Result<KeyDetails, UpdateError
     let effective = EffectiveLimits::beneath_block(key, found);
     records::follow_policy_change(key, found, &effective);
     let shadow_limits = shadow::inspect(key);
-    let state = records::state(key, found, &effective);
+    let state = conversion::state(key, found, &effective);
     let limits = effective.limits();
     let quarantine = QuarantineLeft::of(key, found, limits.as_slice(), &effective.context);
     let reservations = key.stripe.reservations(key.query.id);

@@ -1,26 +1,14 @@
 //! Inserting a key's record, and converting it when the key's limits have changed.
 
-use std::borrow::Cow;
-
 use ratelimit_algorithm::reservation::Reservations;
-use ratelimit_algorithm::window::WindowSpec;
 use ratelimit_algorithm::{Dating, KeyState};
-use ratelimit_core::policy::Limits;
-use ratelimit_core::types::SlotTime;
 
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
-use super::shadow;
-use crate::table::query::{KeyUnavailable, UpdateError};
+use super::names::{self, Access};
+use super::{conversion, shadow};
+use crate::table::query::KeyUnavailable;
 use crate::table::stripe::record_map::{RecordIndex, StateRecord};
-
-/// Whether a request is about to add to its key's usage.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Access {
-    Counting,
-    /// It must not store the name of a key without usage, which a reset has just erased.
-    NotCounting,
-}
 
 /// Like [`adopt_or_insert`], for a client's request: a new key must fit in its policy's
 /// budget.
@@ -86,67 +74,8 @@ pub(super) fn insert(key: &mut LockedKey<'_>, effective: &EffectiveLimits<'_>) -
         );
     }
     let index = key.stripe.insert(record, Reservations::new());
-    update_name(key, index, Access::Counting);
+    names::update_name(key, index, Access::Counting);
     index
-}
-
-/// Makes the key's stored name follow its policy, and changes nothing else.
-pub(crate) fn refresh_name(key: &mut LockedKey<'_>) -> Result<(), UpdateError> {
-    if let Some(index) = key.find()?
-        && update_name(key, index, Access::NotCounting)
-    {
-        key.record_rewrite(index);
-    }
-    Ok(())
-}
-
-/// Stores the key's name exactly if a listing needs it: if the key has layers, or has usage under
-/// a policy with `store_keys`. Returns whether the state has changed.
-#[inline]
-pub(super) fn update_name(key: &mut LockedKey<'_>, index: RecordIndex, access: Access) -> bool {
-    let policy = key.query.policy;
-    let state = key.state(index);
-    let needs_name = state.has_layers()
-        || (policy.store_keys && (access == Access::Counting || has_usage(key, index)));
-    let is_current = match state.name() {
-        None => !needs_name,
-        Some(name) if name.is_hash() => needs_name && key.query.name.hash.is_some(),
-        Some(name) => needs_name && !policy.is_secret(&name.key),
-    };
-    // Inline keys are not listed, even while they are paused.
-    if is_current || (needs_name && key.query.is_inline) {
-        return false;
-    }
-    let name = needs_name.then(|| key.query.name.to_name());
-    key.stripe
-        .modify_and_reindex(index, |state| state.set_name(name));
-    true
-}
-
-/// Whether the key has live counts or open reservations.
-fn has_usage(key: &LockedKey<'_>, index: RecordIndex) -> bool {
-    key.state(index).counts_expire_at() > key.now
-        || key.stripe.reservations(key.query.id).summary(key.now).count > 0
-}
-
-/// The key's state under its effective limits. If that takes a conversion, this converts a
-/// copy.
-pub(super) fn state<'k>(
-    key: &'k LockedKey<'_>,
-    found: Option<RecordIndex>,
-    effective: &EffectiveLimits<'_>,
-) -> Cow<'k, KeyState> {
-    let mut state = Cow::Borrowed(key.state(found));
-    if found.is_some_and(|index| needs_conversion(key, index, effective)) {
-        let keeps_name = key.query.policy.store_keys;
-        state.to_mut().change_limits(
-            effective.limits(),
-            keeps_name,
-            dating(key),
-            &effective.context,
-        );
-    }
-    state
 }
 
 /// Converts the record if a configured policy has changed. See
@@ -172,118 +101,8 @@ pub(super) fn adopt(
     access: Access,
 ) {
     shadow::join_trial(key, Some(index));
-    if needs_conversion(key, index, effective)
-        && !effective.lacks_wall_time()
-        && !needs_text_to_convert(key, index, effective)
-    {
-        convert(key, index, effective);
-    }
-    if update_name(key, index, access) {
+    conversion::convert_if_needed(key, index, effective);
+    if names::update_name(key, index, access) {
         key.record_rewrite(index);
     }
-}
-
-#[inline]
-fn needs_conversion(
-    key: &LockedKey<'_>,
-    index: RecordIndex,
-    effective: &EffectiveLimits<'_>,
-) -> bool {
-    let limits = effective.limits();
-    let keeps_name = key.query.policy.store_keys;
-    !key.state(index).fits(limits, keeps_name, key.now) && limits.is_counted()
-}
-
-/// Whether the key's counts must stay as they are, because `effective` may not be its limits.
-///
-/// A hash does not say whether its key is an address in one of the policy's ranges. Converting such
-/// an address from its range's `5/hour` to the policy's `100/s` would erase its usage within a
-/// second. So the conversion is left to the next request that has the key's text.
-#[cold]
-pub(super) fn needs_text_to_convert(
-    key: &LockedKey<'_>,
-    index: RecordIndex,
-    effective: &EffectiveLimits<'_>,
-) -> bool {
-    let policy = key.query.policy;
-    if !key.query.name.is_by_hash() || !policy.overrides().any(Limits::is_counted) {
-        return false;
-    }
-    let state = key.state(index);
-    let settings = state.layers().settings(policy, key.now);
-    let has_own_limits = settings.limits.is_some() || settings.tier.is_some();
-    !has_own_limits && has_usage(key, index) && !state.has_counters_for(effective.limits())
-}
-
-/// Carries the key's usage over to its new limits, voids the refunds that could now take the
-/// permits of other grants, and marks the whole state for the next commit.
-#[cold]
-fn convert(key: &mut LockedKey<'_>, index: RecordIndex, effective: &EffectiveLimits<'_>) {
-    let query = key.query;
-    let dating = dating(key);
-    let old_windows = sorted_windows(key.state(index));
-    let is_in_use = has_usage(key, index) || !key.stripe.reservations(query.id).is_empty();
-    let keeps_name = query.policy.store_keys;
-    key.stripe.modify_and_reindex(index, |state| {
-        state.change_limits(effective.limits(), keeps_name, dating, &effective.context);
-    });
-
-    // An unused key needs no marker, like one whose state has been dropped.
-    let new_windows = sorted_windows(key.state(index));
-    if is_in_use && let Some(at) = last_unrefundable(key, &old_windows, &new_windows) {
-        key.stripe.modify_with_reservations(index, |_, open| {
-            open.void_refunds(at, old_windows.into_iter().chain(new_windows));
-        });
-    }
-    // The WAL needs the full state before any delta with the new bucket width. The state is
-    // committed even if nothing is granted, because its counts may now be live for longer. No
-    // response waits for that commit.
-    key.record_rewrite(index);
-}
-
-/// The time of the last grant that a change from the `old` to the `new` sliding windows may
-/// have dropped, although its refund could find a live bucket. Both lists are sorted.
-fn last_unrefundable(
-    key: &LockedKey<'_>,
-    old: &[WindowSpec],
-    new: &[WindowSpec],
-) -> Option<SlotTime> {
-    let length = |spec: &WindowSpec| spec.window_ms;
-    if old.iter().map(length).eq(new.iter().map(length)) {
-        // At most the width of buckets has changed. Every grant inside the window is kept.
-        let shortest = new.iter().find(|spec| !old.contains(spec))?;
-        let at_ms = key.now.as_ms().checked_sub(shortest.window_ms + 1)?;
-        return Some(SlotTime::from_ms(at_ms));
-    }
-
-    // Put the marker one millisecond back, so that the check that has caused the change stays
-    // refundable. Tags tell it from earlier grants, but reservations have none, and a marker spares
-    // those from its own millisecond on. So if any is that recent, put the marker at `now`.
-    let just_before = key.now.minus_ms(1);
-    match key
-        .stripe
-        .reservations(key.query.id)
-        .reserved_since(just_before)
-    {
-        0 => Some(just_before),
-        _ => Some(key.now),
-    }
-}
-
-/// How the key's new limits date the permits that they inherit.
-pub(super) fn dating(key: &LockedKey<'_>) -> Dating {
-    if key.query.is_inline {
-        return Dating::End;
-    }
-    let reserved_now = key
-        .stripe
-        .reservations(key.query.id)
-        .reserved_since(key.now);
-    Dating::Start { reserved_now }
-}
-
-fn sorted_windows(state: &KeyState) -> Vec<WindowSpec> {
-    let mut windows: Vec<_> = state.windows().collect();
-    windows.sort_unstable();
-    windows
 }

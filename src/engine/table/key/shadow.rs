@@ -3,9 +3,9 @@
 use ratelimit_algorithm::{CalendarTime, LimitContext};
 use ratelimit_core::policy::{DenialCause, Limits};
 
+use super::conversion;
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
-use super::records;
 use crate::table::query::{KeyUpdate, LimitDetails};
 use crate::table::shadow_counts::{RequestKind, ShadowState};
 use crate::table::stripe::record_map::RecordIndex;
@@ -34,7 +34,7 @@ pub(super) fn join_trial(key: &mut LockedKey<'_>, found: Option<RecordIndex>) {
     if let Some(index) = found {
         let enforced = EffectiveLimits::beneath_block(key, found);
         let own = key.state(index);
-        let counts = own.start_trial(limits, enforced.limits(), records::dating(key), &context);
+        let counts = own.start_trial(limits, enforced.limits(), conversion::dating(key), &context);
         state.inherit(counts, key.stripe.reservations(id), limits, key.now);
     }
     key.stripe.shadow_counts_mut().insert(id, state);

@@ -5,7 +5,7 @@ use ratelimit_core::types::ReservationId;
 
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
-use super::{blocks, checks, outcomes, records, reservations};
+use super::{blocks, checks, conversion, outcomes, reservations};
 use crate::table::query::{NoVerdict, StampedVerdict, WaiterQuery};
 use crate::table::stripe::record_map::RecordIndex;
 
@@ -60,7 +60,7 @@ fn wait_or_deny(
 
     let cost_ahead = waiter.cost_ahead.unwrap_or(0);
     let permits = key.query.cost.saturating_add(cost_ahead);
-    let state = records::state(key, found, effective);
+    let state = conversion::state(key, found, effective);
     let drain_ms = backlog::drain_ms(&state, effective.limits(), permits, effective.context);
     let expected_ms = drain_ms.max(verdict.retry_after_ms);
 

@@ -1,0 +1,46 @@
+//! Whether a key's record stores its name, which only listings need.
+
+use super::locked::LockedKey;
+use crate::table::query::UpdateError;
+use crate::table::stripe::record_map::RecordIndex;
+
+/// Whether a request is about to add to its key's usage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    Counting,
+    /// It must not store the name of a key without usage, which a reset has just erased.
+    NotCounting,
+}
+
+/// Makes the key's stored name follow its policy, and changes nothing else.
+pub(crate) fn refresh_name(key: &mut LockedKey<'_>) -> Result<(), UpdateError> {
+    if let Some(index) = key.find()?
+        && update_name(key, index, Access::NotCounting)
+    {
+        key.record_rewrite(index);
+    }
+    Ok(())
+}
+
+/// Stores the key's name exactly if a listing needs it: if the key has layers, or has usage under
+/// a policy with `store_keys`. Returns whether the state has changed.
+#[inline]
+pub(super) fn update_name(key: &mut LockedKey<'_>, index: RecordIndex, access: Access) -> bool {
+    let policy = key.query.policy;
+    let state = key.state(index);
+    let needs_name = state.has_layers()
+        || (policy.store_keys && (access == Access::Counting || key.has_usage(index)));
+    let is_current = match state.name() {
+        None => !needs_name,
+        Some(name) if name.is_hash() => needs_name && key.query.name.hash.is_some(),
+        Some(name) => needs_name && !policy.is_secret(&name.key),
+    };
+    // Inline keys are not listed, even while they are paused.
+    if is_current || (needs_name && key.query.is_inline) {
+        return false;
+    }
+    let name = needs_name.then(|| key.query.name.to_name());
+    key.stripe
+        .modify_and_reindex(index, |state| state.set_name(name));
+    true
+}
