@@ -24,7 +24,7 @@ pub(crate) fn update(
     let found = key.find()?;
     // A block stops new grants. Earlier ones are still settled under the key's limits.
     let effective = EffectiveLimits::beneath_block(key, found);
-    records::follow_policy_change(key, found, &effective);
+    records::refresh_unless_inline(key, found, &effective);
     let limits = effective.limits();
     let context = effective.context;
     match update {
@@ -61,7 +61,7 @@ pub(crate) fn charge(key: &mut LockedKey<'_>) -> Result<AppliedCharge, UpdateErr
     let effective = EffectiveLimits::beneath_block(key, found);
     let limits = effective.limits();
     let cost = key.query.cost;
-    quarantine::require_available(key, found, &effective)?;
+    quarantine::expire_or_refuse(key, found, &effective)?;
     if !limits.is_counted() {
         return match checks::peek(key) {
             Err(NoVerdict::Unavailable(cause)) => Err(cause.into()),
@@ -70,14 +70,14 @@ pub(crate) fn charge(key: &mut LockedKey<'_>) -> Result<AppliedCharge, UpdateErr
     }
     if cost == 0 {
         // This changes nothing, so a copy will do. A peek would ask for a concurrency permit.
-        records::follow_policy_change(key, found, &effective);
-        let mut copy = conversion::state(key, found, &effective).into_owned();
+        records::refresh_unless_inline(key, found, &effective);
+        let mut copy = conversion::converted_state(key, found, &effective).into_owned();
         let verdict = copy.charge(limits, 0, effective.context);
         let outcome = charge_outcome(key, verdict, limits);
         return Ok(AppliedCharge::uncounted(outcome));
     }
 
-    let index = match records::adopt_or_admit(key, found, &effective) {
+    let index = match records::open_for_counting(key, found, &effective) {
         Ok(index) => index,
         // This is no outage, so it is answered as for a check, also in shadow mode.
         Err(refusal @ KeyUnavailable::NewKeyRefused(_)) => {
@@ -147,7 +147,7 @@ pub(crate) fn refund_with_current_tag(
 ) -> Result<AppliedUpdate, UpdateError> {
     let found = key.find()?;
     let effective = EffectiveLimits::beneath_block(key, found);
-    records::follow_policy_change(key, found, &effective);
+    records::refresh_unless_inline(key, found, &effective);
     let Some(tag) = found.and_then(|index| current_tag(key, index)) else {
         return Ok(AppliedUpdate::NO_CHANGE);
     };

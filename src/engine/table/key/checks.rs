@@ -81,7 +81,7 @@ pub(crate) fn peek(key: &mut LockedKey<'_>) -> Result<StampedVerdict, NoVerdict>
     }
 
     let limits = effective.limits();
-    let state = conversion::state(key, found, &effective);
+    let state = conversion::converted_state(key, found, &effective);
     let verdict = allow_for_settlements(key, verdict, &state, limits, effective.context);
     Ok(outcomes::decided_without_change(key, verdict, limits))
 }
@@ -92,10 +92,10 @@ pub(super) fn preview(
     found: Option<RecordIndex>,
     effective: &EffectiveLimits<'_>,
 ) -> Result<Verdict, NoVerdict> {
-    require_counted(key, found, effective)?;
-    require_decidable(key, found, effective)?;
-    records::follow_policy_change(key, found, effective);
-    let state = conversion::state(key, found, effective);
+    answer_if_uncounted(key, found, effective)?;
+    expire_quarantine_or_refuse(key, found, effective)?;
+    records::refresh_unless_inline(key, found, effective);
+    let state = conversion::converted_state(key, found, effective);
     let mut verdict = state
         .peek(effective.limits(), key.query.cost, effective.context)
         .map_err(NoVerdict::CostAboveLimit)?;
@@ -114,8 +114,8 @@ pub(super) fn prepare_to_count(
     found: Option<RecordIndex>,
     effective: &EffectiveLimits<'_>,
 ) -> Result<RecordIndex, NoVerdict> {
-    require_counted(key, found, effective)?;
-    require_decidable(key, found, effective)?;
+    answer_if_uncounted(key, found, effective)?;
+    expire_quarantine_or_refuse(key, found, effective)?;
 
     // A request that can never be granted must neither allocate a record nor convert one.
     if let Err(error) = CostAboveLimit::check(effective.limits(), key.query.cost) {
@@ -123,12 +123,12 @@ pub(super) fn prepare_to_count(
         return Err(NoVerdict::CostAboveLimit(error));
     }
 
-    Ok(records::adopt_or_admit(key, found, effective)?)
+    Ok(records::open_for_counting(key, found, effective)?)
 }
 
-/// Fails if the key is unlimited or blocked.
+/// Ends the request of a key that is unlimited or blocked: the error is its answer.
 #[inline]
-fn require_counted(
+fn answer_if_uncounted(
     key: &mut LockedKey<'_>,
     found: Option<RecordIndex>,
     effective: &EffectiveLimits<'_>,
@@ -147,7 +147,7 @@ fn require_counted(
         let slot_id = StateId::first_in_slot(key.query.id.slot());
         let quarantine = key.stripe.quarantine().get(slot_id);
         if quarantine.is_some_and(Quarantine::has_stale_overrides) {
-            quarantine::require_available(key, found, &EffectiveLimits::of(key, None))?;
+            quarantine::expire_or_refuse(key, found, &EffectiveLimits::of(key, None))?;
         }
         // A new owner may already have replaced a stored override.
         let commit_seq = if *key.query.limits == Limits::UNLIMITED {
@@ -161,15 +161,15 @@ fn require_counted(
     Err(blocks::last_block(key, found))
 }
 
-/// Like [`quarantine::require_available`], but a block comes first. It does not depend on the
+/// Like [`quarantine::expire_or_refuse`], but a block comes first. It does not depend on the
 /// counts, so it must not fail open with them.
 #[inline]
-fn require_decidable(
+fn expire_quarantine_or_refuse(
     key: &mut LockedKey<'_>,
     found: Option<RecordIndex>,
     effective: &EffectiveLimits<'_>,
 ) -> Result<(), NoVerdict> {
-    if let Err(cause) = quarantine::require_available(key, found, effective) {
+    if let Err(cause) = quarantine::expire_or_refuse(key, found, effective) {
         blocks::require_no_automatic_block(key, found)?;
         return Err(cause.into());
     }

@@ -29,7 +29,7 @@ pub(super) fn convert_if_needed(
 
 /// The key's state under its effective limits. If that takes a conversion, this converts a
 /// copy.
-pub(super) fn state<'k>(
+pub(super) fn converted_state<'k>(
     key: &'k LockedKey<'_>,
     found: Option<RecordIndex>,
     effective: &EffectiveLimits<'_>,

@@ -25,7 +25,7 @@ pub(crate) fn change_override(
 ) -> Result<(Option<KeyOverride>, Option<u64>), UpdateError> {
     let found = key.find()?;
     let effective = EffectiveLimits::of(key, found);
-    quarantine::require_writable(key, found, &effective)?;
+    quarantine::expire_or_refuse_write(key, found, &effective)?;
 
     let index = match found {
         Some(index) => index,
@@ -45,7 +45,7 @@ pub(crate) fn change_override(
     // Convert now, even beneath a block: by the next check, the counts may have expired under
     // the old limits.
     let changed = EffectiveLimits::beneath_block(key, Some(index));
-    records::adopt(key, index, &changed, Access::NotCounting);
+    records::refresh(key, index, &changed, Access::NotCounting);
     let replaced = before.into_iter().find(|old| old.layer() == layer);
     // An admin's block does not replace an automatic one, but lies on top of it.
     let keeps_automatic = key.layers(Some(index)).has_several_blocks();
@@ -64,14 +64,14 @@ pub(crate) fn pause(
         return Ok((0, key.confirm_ownership()));
     }
     let effective = EffectiveLimits::of(key, found);
-    quarantine::require_writable(key, found, &effective)?;
+    quarantine::expire_or_refuse_write(key, found, &effective)?;
 
     let index = if let Some(index) = found {
-        records::follow_policy_change(key, found, &effective);
+        records::refresh_unless_inline(key, found, &effective);
         index
     } else {
         // Clients can pause, so a new key is admitted like that of a check.
-        records::adopt_or_admit(key, None, &effective)?
+        records::open_for_counting(key, None, &effective)?
     };
 
     let now = key.now;

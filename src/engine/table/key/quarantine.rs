@@ -54,9 +54,10 @@ impl QuarantineLeft {
     }
 }
 
-/// Fails if the key is quarantined, or has a calendar quota and the wall clock is not trusted.
+/// Removes the key's own quarantine if it has run out. Fails if the key or its slot is still
+/// quarantined, or if the key has a calendar quota and the wall clock is not trusted.
 #[inline]
-pub(super) fn require_available(
+pub(super) fn expire_or_refuse(
     key: &mut LockedKey<'_>,
     found: Option<RecordIndex>,
     effective: &EffectiveLimits<'_>,
@@ -79,9 +80,9 @@ pub(super) fn require_available(
     }
 }
 
-/// Fails during the key's own quarantine. Writing its state would overwrite its quarantine row,
-/// and so end the quarantine.
-pub(super) fn require_writable(
+/// Removes the key's own quarantine if it has run out, and fails while it lasts. Writing the key's
+/// state would overwrite its quarantine row, and so end the quarantine early.
+pub(super) fn expire_or_refuse_write(
     key: &mut LockedKey<'_>,
     found: Option<RecordIndex>,
     effective: &EffectiveLimits<'_>,

@@ -18,8 +18,8 @@ pub(crate) fn limits(key: &LockedKey<'_>) -> Limits {
 pub(crate) fn usage(key: &mut LockedKey<'_>) -> Result<KeyUsage, UpdateError> {
     let found = key.find()?;
     let effective = EffectiveLimits::beneath_block(key, found);
-    quarantine::require_available(key, found, &effective)?;
-    records::follow_policy_change(key, found, &effective);
+    quarantine::expire_or_refuse(key, found, &effective)?;
+    records::refresh_unless_inline(key, found, &effective);
     Ok(key_usage(key, found, &effective))
 }
 
@@ -34,7 +34,9 @@ fn key_usage(
     KeyUsage {
         limits: match limits.as_slice() {
             [] => Vec::new(),
-            _ => conversion::state(key, found, effective).usage(limits, &effective.context),
+            _ => {
+                conversion::converted_state(key, found, effective).usage(limits, &effective.context)
+            }
         },
         block: layers.describe_block(key.query.policy, key.query.limits, key.now),
         tier: tier.map(|(name, _)| name.clone()),
@@ -44,9 +46,9 @@ fn key_usage(
 pub(crate) fn inspect(key: &mut LockedKey<'_>) -> Result<KeyDetails, UpdateError> {
     let found = key.find()?;
     let effective = EffectiveLimits::beneath_block(key, found);
-    records::follow_policy_change(key, found, &effective);
+    records::refresh_unless_inline(key, found, &effective);
     let shadow_limits = shadow::inspect(key);
-    let state = conversion::state(key, found, &effective);
+    let state = conversion::converted_state(key, found, &effective);
     let limits = effective.limits();
     let quarantine = QuarantineLeft::of(key, found, limits.as_slice(), &effective.context);
     let reservations = key.stripe.reservations(key.query.id);

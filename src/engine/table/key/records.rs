@@ -13,13 +13,13 @@ use crate::table::stripe::record_map::{RecordIndex, StateRecord};
 /// Like [`adopt_or_insert`], for a client's request: a new key must fit in its policy's
 /// budget.
 #[inline]
-pub(super) fn adopt_or_admit(
+pub(super) fn open_for_counting(
     key: &mut LockedKey<'_>,
     found: Option<RecordIndex>,
     effective: &EffectiveLimits<'_>,
 ) -> Result<RecordIndex, KeyUnavailable> {
     if let Some(index) = found {
-        adopt(key, index, effective, Access::Counting);
+        refresh(key, index, effective, Access::Counting);
         return Ok(index);
     }
 
@@ -41,7 +41,7 @@ pub(super) fn adopt_or_insert(
     let Some(index) = found else {
         return try_insert(key, effective);
     };
-    adopt(key, index, effective, Access::Counting);
+    refresh(key, index, effective, Access::Counting);
     Ok(index)
 }
 
@@ -80,7 +80,7 @@ pub(super) fn insert(key: &mut LockedKey<'_>, effective: &EffectiveLimits<'_>) -
 
 /// Converts the record if a configured policy has changed. See
 /// [`is_inline`](crate::table::KeyQuery::is_inline).
-pub(super) fn follow_policy_change(
+pub(super) fn refresh_unless_inline(
     key: &mut LockedKey<'_>,
     found: Option<RecordIndex>,
     effective: &EffectiveLimits<'_>,
@@ -88,13 +88,13 @@ pub(super) fn follow_policy_change(
     if let Some(index) = found
         && !key.query.is_inline
     {
-        adopt(key, index, effective, Access::NotCounting);
+        refresh(key, index, effective, Access::NotCounting);
     }
 }
 
 /// Converts the record to the key's limits and to `store_keys`. Must precede any check of it.
 #[inline]
-pub(super) fn adopt(
+pub(super) fn refresh(
     key: &mut LockedKey<'_>,
     index: RecordIndex,
     effective: &EffectiveLimits<'_>,

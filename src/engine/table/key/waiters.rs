@@ -60,7 +60,7 @@ fn wait_or_deny(
 
     let cost_ahead = waiter.cost_ahead.unwrap_or(0);
     let permits = key.query.cost.saturating_add(cost_ahead);
-    let state = conversion::state(key, found, effective);
+    let state = conversion::converted_state(key, found, effective);
     let drain_ms = backlog::drain_ms(&state, effective.limits(), permits, effective.context);
     let expected_ms = drain_ms.max(verdict.retry_after_ms);
 
