@@ -9,6 +9,7 @@ use ratelimit_core::types::{Grant, GrantedPermits, RefundTag};
 
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
+use super::names::Access;
 use super::quarantine::{self, QuarantineLeft};
 use super::{blocks, checks, conversion, outcomes, overrides, records};
 use crate::table::query::{
@@ -313,7 +314,13 @@ pub(crate) fn set_usage(
         }
     }
 
-    let index = records::adopt_or_insert(key, found, &effective)?;
+    let index = if let Some(index) = found {
+        records::refresh(key, index, &effective, Access::Counting);
+        index
+    } else {
+        records::make_room(key)?;
+        records::insert(key, &effective)
+    };
     let was_quarantined = key.stripe.quarantine_mut().remove(key.query.id);
     let now = key.now;
     key.stripe.modify(index, |state| {

@@ -92,7 +92,8 @@ fn convert(key: &mut LockedKey<'_>, index: RecordIndex, effective: &EffectiveLim
         state.change_limits(effective.limits(), keeps_name, dating, &effective.context);
     });
 
-    // An unused key needs no marker, like one whose state has been dropped.
+    // A marker among the key's reservations voids the refunds of the grants up to its time. An
+    // unused key needs none, like one whose state has been dropped.
     let new_windows = sorted_windows(key.state(index));
     if is_in_use && let Some(at) = last_unrefundable(key, &old_windows, &new_windows) {
         key.stripe.modify_with_reservations(index, |_, open| {
@@ -107,16 +108,23 @@ fn convert(key: &mut LockedKey<'_>, index: RecordIndex, effective: &EffectiveLim
 
 /// The time of the last grant that a change from the `old` to the `new` sliding windows may
 /// have dropped, although its refund could find a live bucket. Both lists are sorted.
+///
+/// For example, a change from `5/s` to `5/hour` does not carry over a grant from two seconds ago.
+/// Its time may lie in a bucket of the hour, where its refund would take another grant's permits.
 fn last_unrefundable(
     key: &LockedKey<'_>,
     old: &[WindowSpec],
     new: &[WindowSpec],
 ) -> Option<SlotTime> {
     let length = |spec: &WindowSpec| spec.window_ms;
-    if old.iter().map(length).eq(new.iter().map(length)) {
+    let has_same_lengths = old.iter().map(length).eq(new.iter().map(length));
+    if has_same_lengths {
         // At most the width of buckets has changed. Every grant inside the window is kept.
-        let shortest = new.iter().find(|spec| !old.contains(spec))?;
-        let at_ms = key.now.as_ms().checked_sub(shortest.window_ms + 1)?;
+        let shortest_changed = new.iter().find(|spec| !old.contains(spec))?;
+        let at_ms = key
+            .now
+            .as_ms()
+            .checked_sub(shortest_changed.window_ms + 1)?;
         return Some(SlotTime::from_ms(at_ms));
     }
 
@@ -124,11 +132,8 @@ fn last_unrefundable(
     // refundable. Tags tell it from earlier grants, but reservations have none, and a marker spares
     // those from its own millisecond on. So if any is that recent, put the marker at `now`.
     let just_before = key.now.minus_ms(1);
-    match key
-        .stripe
-        .reservations(key.query.id)
-        .reserved_since(just_before)
-    {
+    let reservations = key.stripe.reservations(key.query.id);
+    match reservations.reserved_since(just_before) {
         0 => Some(just_before),
         _ => Some(key.now),
     }

@@ -27,9 +27,11 @@ pub(crate) fn change_override(
     let effective = EffectiveLimits::of(key, found);
     quarantine::expire_or_refuse_write(key, found, &effective)?;
 
-    let index = match found {
-        Some(index) => index,
-        None => records::try_insert(key, &effective)?,
+    let index = if let Some(index) = found {
+        index
+    } else {
+        records::make_room(key)?;
+        records::insert(key, &effective)
     };
     let now = key.now;
     let before = overrides_in_force(key)?;
@@ -71,7 +73,8 @@ pub(crate) fn pause(
         index
     } else {
         // Clients can pause, so a new key is admitted like that of a check.
-        records::open_for_counting(key, None, &effective)?
+        records::admit(key)?;
+        records::insert(key, &effective)
     };
 
     let now = key.now;

@@ -1,4 +1,9 @@
-//! Inserting a key's record, and converting it when the key's limits have changed.
+//! Giving a key a record that fits its limits.
+//!
+//! - A new key must first get room: from [`admit`] for a client's request, or from [`make_room`]
+//!   for an override or a usage that is set. Then [`insert`] gives it an empty record.
+//! - An existing record may date from other limits, such as those of the key's previous tier.
+//!   [`refresh`] brings it up to date.
 
 use ratelimit_algorithm::reservation::Reservations;
 use ratelimit_algorithm::{Dating, KeyState};
@@ -10,8 +15,7 @@ use super::{conversion, shadow};
 use crate::table::query::KeyUnavailable;
 use crate::table::stripe::record_map::{RecordIndex, StateRecord};
 
-/// Like [`adopt_or_insert`], for a client's request: a new key must fit in its policy's
-/// budget.
+/// Returns the record in which to count a client's request. A new key gets one if it is admitted.
 #[inline]
 pub(super) fn open_for_counting(
     key: &mut LockedKey<'_>,
@@ -23,37 +27,26 @@ pub(super) fn open_for_counting(
         return Ok(index);
     }
 
-    // Capacity first: a check that finds the table full is repeated, and must be admitted once.
-    if !key.ensure_capacity() {
-        return Err(KeyUnavailable::Full);
-    }
+    admit(key)?;
+    Ok(insert(key, effective))
+}
+
+/// Makes room for a new key, and counts it against its policy's budget of keys.
+#[inline]
+pub(super) fn admit(key: &mut LockedKey<'_>) -> Result<(), KeyUnavailable> {
+    // Room first: a check that finds the table full is repeated, and must use the budget only once.
+    make_room(key)?;
     let admitted = key.query.budget.admit(key.query.policy.max_keys);
-    admitted.map_err(KeyUnavailable::NewKeyRefused)?;
-    Ok(insert(key, effective))
+    admitted.map_err(KeyUnavailable::NewKeyRefused)
 }
 
+/// Makes room in the table for a new key, regardless of its policy's budget.
 #[inline]
-pub(super) fn adopt_or_insert(
-    key: &mut LockedKey<'_>,
-    found: Option<RecordIndex>,
-    effective: &EffectiveLimits<'_>,
-) -> Result<RecordIndex, KeyUnavailable> {
-    let Some(index) = found else {
-        return try_insert(key, effective);
-    };
-    refresh(key, index, effective, Access::Counting);
-    Ok(index)
-}
-
-#[inline]
-pub(super) fn try_insert(
-    key: &mut LockedKey<'_>,
-    effective: &EffectiveLimits<'_>,
-) -> Result<RecordIndex, KeyUnavailable> {
+pub(super) fn make_room(key: &mut LockedKey<'_>) -> Result<(), KeyUnavailable> {
     if !key.ensure_capacity() {
         return Err(KeyUnavailable::Full);
     }
-    Ok(insert(key, effective))
+    Ok(())
 }
 
 /// Inserts an empty record, regardless of the table's capacity.
@@ -78,21 +71,8 @@ pub(super) fn insert(key: &mut LockedKey<'_>, effective: &EffectiveLimits<'_>) -
     index
 }
 
-/// Converts the record if a configured policy has changed. See
-/// [`is_inline`](crate::table::KeyQuery::is_inline).
-pub(super) fn refresh_unless_inline(
-    key: &mut LockedKey<'_>,
-    found: Option<RecordIndex>,
-    effective: &EffectiveLimits<'_>,
-) {
-    if let Some(index) = found
-        && !key.query.is_inline
-    {
-        refresh(key, index, effective, Access::NotCounting);
-    }
-}
-
-/// Converts the record to the key's limits and to `store_keys`. Must precede any check of it.
+/// Brings the record up to date with the key's limits and with its policy's `store_keys`. Must
+/// precede any check of it.
 #[inline]
 pub(super) fn refresh(
     key: &mut LockedKey<'_>,
@@ -104,5 +84,21 @@ pub(super) fn refresh(
     conversion::convert_if_needed(key, index, effective);
     if names::update_name(key, index, access) {
         key.record_rewrite(index);
+    }
+}
+
+/// Like [`refresh`], for a request such as a peek, a refund or a reset.
+///
+/// Such a request must not impose its inline limits. A peek with `5/s` at a key that was counted
+/// under `5/hour` would otherwise erase its usage within a second.
+pub(super) fn refresh_unless_inline(
+    key: &mut LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+) {
+    if let Some(index) = found
+        && !key.query.is_inline
+    {
+        refresh(key, index, effective, Access::NotCounting);
     }
 }
