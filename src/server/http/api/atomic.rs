@@ -3,6 +3,7 @@
 //! The requests of a batch are decided together, whether or not they hold concurrency permits. If
 //! one is denied because of permits that another took and then rolled back, it is tried again.
 
+use std::iter::zip;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use super::ApiRequest;
 use crate::dispatch::Dispatcher;
 use crate::http::bodies::OpenReservation;
 
+/// What became of one request, and its reservation if it holds concurrency permits.
 type Decided = (AtomicOutcome<WireError>, Option<OpenReservation>);
 
 /// The request for `checks`. With a `reservation_id`, it may hold concurrency permits.
@@ -51,26 +53,23 @@ pub(super) async fn decide(
     let results = dispatcher
         .decide(&checks, CheckMode::Consume, timeout)
         .await;
-    let mut decided: Vec<Decided> = checks
-        .iter()
-        .zip(results)
-        .map(|(check, result)| (AtomicOutcome::of_single_check(result, check.cost), None))
-        .collect();
 
-    let (retries, places): (Vec<_>, Vec<_>) = atomics
-        .iter()
-        .zip(&mut decided)
-        .filter_map(|(atomic, place)| Some((retry_with_permit(atomic, &place.0)?, place)))
-        .unzip();
+    let mut decided = Vec::with_capacity(checks.len());
+    for (check, result) in zip(&checks, results) {
+        let outcome = AtomicOutcome::of_single_check(result, check.cost);
+        decided.push((outcome, None));
+    }
+
+    let retries: Vec<_> = zip(atomics, &mut decided)
+        .filter_map(|(atomic, result)| PermitRetry::if_needed(atomic, result))
+        .collect();
     if !retries.is_empty() {
-        let results = decide_together(request, &retries, dispatcher.time_until(deadline)).await;
-        for (place, result) in places.into_iter().zip(results) {
-            *place = result;
-        }
+        retry_with_permits(request, retries, dispatcher.time_until(deadline)).await;
     }
     decided
 }
 
+/// The request's check, if it has only one, and is not expected to need a concurrency permit.
 fn as_single_check<'a>(atomic: &AtomicRequest<'a>) -> Option<CheckRequest<'a>> {
     let expects_permit = atomic.permits.is_some_and(|permits| permits.is_expected);
     match atomic.checks {
@@ -79,20 +78,43 @@ fn as_single_check<'a>(atomic: &AtomicRequest<'a>) -> Option<CheckRequest<'a>> {
     }
 }
 
-/// The request to send if a single check has failed because its key's override has a concurrency
-/// limit. That check has counted nothing.
-fn retry_with_permit<'a>(
-    atomic: &AtomicRequest<'a>,
-    outcome: &AtomicOutcome<WireError>,
-) -> Option<AtomicRequest<'a>> {
-    if outcome.results != [Err(WireError::ReservationRequired)] {
-        return None;
-    }
-    let mut retry = *atomic;
-    retry.permits.as_mut()?.is_expected = true;
-    Some(retry)
+/// The second attempt of a single check that has turned out to need a concurrency permit.
+///
+/// [`prepare`] sees only the policies, so it cannot know that a key's override has a concurrency
+/// limit. The plain check of such a key fails, and counts nothing.
+struct PermitRetry<'a> {
+    atomic: AtomicRequest<'a>,
+    /// The failure of the first attempt, until the second replaces it.
+    result: &'a mut Decided,
 }
 
+impl<'a> PermitRetry<'a> {
+    fn if_needed(atomic: &AtomicRequest<'a>, result: &'a mut Decided) -> Option<Self> {
+        let (outcome, _) = &*result;
+        if outcome.results != [Err(WireError::ReservationRequired)] {
+            return None;
+        }
+        let mut atomic = *atomic;
+        // A request without a reservation id cannot hold a permit, so its failure stands.
+        let permits = atomic.permits.as_mut()?;
+        permits.is_expected = true;
+        Some(Self { atomic, result })
+    }
+}
+
+async fn retry_with_permits(
+    request: &ApiRequest,
+    retries: Vec<PermitRetry<'_>>,
+    timeout: Duration,
+) {
+    let atomics: Vec<_> = retries.iter().map(|retry| retry.atomic).collect();
+    let results = decide_together(request, &atomics, timeout).await;
+    for (retry, result) in zip(retries, results) {
+        *retry.result = result;
+    }
+}
+
+/// The general path, which can reserve concurrency permits and roll back.
 async fn decide_together(
     request: &ApiRequest,
     atomics: &[AtomicRequest<'_>],
