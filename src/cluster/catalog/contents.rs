@@ -1,4 +1,11 @@
-//! What a catalog contains.
+//! What a catalog contains: a [`Head`], and the text of the active policies.
+//!
+//! Each change makes a new [`Revision`], by raising one of two counters. New policies raise the
+//! [`PolicySetVersion`], and anything else raises the [`SettingsVersion`]. For example, if they are
+//! (7, 2), applying a policy file makes them (8, 2), and setting the replica count then (8, 3).
+//!
+//! The [`ClusterVersion`] is not such a counter. It is one of the settings, and says which formats
+//! the nodes may use.
 
 use std::sync::Arc;
 
@@ -10,7 +17,7 @@ use ratelimit_engine::clock;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::revision::Revision;
+use crate::revision::{PolicySetVersion, Revision, SettingsVersion};
 
 /// The versions of the policies that are kept, including the active one.
 pub(super) const MAX_VERSIONS: usize = 20;
@@ -29,7 +36,7 @@ pub(super) const REPLICA_COUNTS: [u8; 2] = [1, 3];
 pub(super) struct ParsedPolicies {
     pub(super) text: Arc<str>,
     pub(super) set: Arc<PolicySet>,
-    /// Of the set's canonical rendering, so comments and formatting do not affect it. Never 0.
+    /// Of the set's canonical rendering, so comments and formatting do not affect it.
     pub(super) hash: u64,
 }
 
@@ -39,7 +46,7 @@ impl ParsedPolicies {
         let set = PolicyFile::parse(name, text)?.value;
         Ok(Self {
             text: text.into(),
-            // In status reports, 0 means "unknown".
+            // A slot map has the hash 0 until it is given policies.
             hash: xxh3_64(render_policies(&set).as_bytes()).max(1),
             set: Arc::new(set),
         })
@@ -85,10 +92,11 @@ impl Author {
 /// Describes one version of the policies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct VersionEntry {
-    pub(super) version: u64,
+    pub(super) version: PolicySetVersion,
     /// [`ParsedPolicies::hash`] on the node that created the version. Another release may render
     /// the set differently, and nodes of both releases must still agree.
     pub(super) hash: u64,
+    /// Of the exact text, which is stored in other rows and may have been overwritten.
     text_checksum: u64,
     applied_at_ms: u64,
     pub(super) author: Author,
@@ -97,7 +105,7 @@ pub(super) struct VersionEntry {
 }
 
 impl VersionEntry {
-    fn new(version: u64, policies: &ParsedPolicies, author: Author) -> Self {
+    fn new(version: PolicySetVersion, policies: &ParsedPolicies, author: Author) -> Self {
         Self {
             version,
             hash: policies.hash,
@@ -124,7 +132,7 @@ pub(super) struct Head {
     pub(super) active: VersionEntry,
     /// Newest first.
     earlier: Vec<VersionEntry>,
-    settings_version: u64,
+    settings_version: SettingsVersion,
     replicas: u8,
     cluster_version: ClusterVersion,
 }
@@ -143,7 +151,7 @@ impl Head {
         std::iter::once(&self.active).chain(&self.earlier)
     }
 
-    pub(super) fn find(&self, version: u64) -> Option<&VersionEntry> {
+    pub(super) fn find(&self, version: PolicySetVersion) -> Option<&VersionEntry> {
         self.versions().find(|entry| entry.version == version)
     }
 }
@@ -178,7 +186,7 @@ pub struct Catalog {
 impl Catalog {
     /// A catalog without a history.
     pub(super) fn new(
-        version: u64,
+        version: PolicySetVersion,
         policies: ParsedPolicies,
         author: Author,
         replicas: u8,
@@ -187,18 +195,29 @@ impl Catalog {
         let head = Head {
             active: VersionEntry::new(version, &policies, author),
             earlier: Vec::new(),
-            settings_version: 0,
+            settings_version: SettingsVersion::default(),
             replicas,
             cluster_version,
         };
         Self { head, policies }
     }
 
+    /// What a joining node uses until it has fetched the cluster's catalog: its own policy `file`.
+    /// It takes no slots until then.
+    pub(super) fn unfetched(file: ParsedPolicies, author: Author) -> Self {
+        let version = PolicySetVersion::UNFETCHED;
+        let replicas = 1;
+        Self::new(version, file, author, replicas, ClusterVersion::OLDEST)
+    }
+
     /// The next revision, with a new version of the policies.
     pub(super) fn with_policies(&self, policies: ParsedPolicies, author: Author) -> Self {
-        let committed = self.head.versions().filter(|entry| entry.version > 0);
+        let committed = self
+            .head
+            .versions()
+            .filter(|entry| entry.version != PolicySetVersion::UNFETCHED);
         let head = Head {
-            active: VersionEntry::new(self.version().saturating_add(1), &policies, author),
+            active: VersionEntry::new(self.version().next(), &policies, author),
             earlier: committed.take(MAX_VERSIONS - 1).cloned().collect(),
             ..self.head
         };
@@ -215,25 +234,29 @@ impl Catalog {
             return None;
         }
 
-        let mut next = self.clone();
-        next.head.settings_version = self.head.settings_version.saturating_add(1);
+        let mut next = self.with_next_settings_version();
         next.head.active.repeated_by_file = Some(node);
         Some(next)
     }
 
     /// The next revision, with this replica count.
     pub(super) fn with_replicas(&self, replicas: u8) -> Self {
-        let mut next = self.clone();
-        next.head.settings_version = self.head.settings_version.saturating_add(1);
+        let mut next = self.with_next_settings_version();
         next.head.replicas = replicas;
         next
     }
 
     /// The next revision, with this cluster version.
     pub(super) fn with_cluster_version(&self, version: ClusterVersion) -> Self {
-        let mut next = self.clone();
-        next.head.settings_version = self.head.settings_version.saturating_add(1);
+        let mut next = self.with_next_settings_version();
         next.head.cluster_version = version;
+        next
+    }
+
+    /// The next revision, with the same contents.
+    pub(super) fn with_next_settings_version(&self) -> Self {
+        let mut next = self.clone();
+        next.head.settings_version = self.head.settings_version.next();
         next
     }
 
@@ -243,13 +266,12 @@ impl Catalog {
     }
 
     /// Whether this is the cluster's catalog, and not a joining node's own policy file.
-    pub const fn is_fetched(&self) -> bool {
-        self.version() > 0
+    pub fn is_fetched(&self) -> bool {
+        self.version() != PolicySetVersion::UNFETCHED
     }
 
-    /// The version of the active policies. A joining node uses its own file as version 0, and takes
-    /// no slots, until it has fetched a copy.
-    pub const fn version(&self) -> u64 {
+    /// The version of the active policies.
+    pub const fn version(&self) -> PolicySetVersion {
         self.head.active.version
     }
 
@@ -259,7 +281,7 @@ impl Catalog {
 
     pub(super) const fn policy_tag(&self) -> PolicyTag {
         PolicyTag {
-            version: self.version(),
+            version: self.version().0,
             hash: self.policy_hash(),
         }
     }
@@ -275,7 +297,7 @@ impl Catalog {
 
     pub fn active_policies(&self) -> ActivePolicies {
         ActivePolicies {
-            version: self.version(),
+            version: self.version().0,
             hash: self.policy_hash(),
             text: self.policies.text.as_ref().to_owned(),
         }
@@ -284,7 +306,7 @@ impl Catalog {
     /// Newest first. `name_of` names the node whose policy file has made a change.
     pub(crate) fn history(&self, name_of: impl Fn(NodeId) -> String) -> Vec<PolicyVersion> {
         let describe = |entry: &VersionEntry| PolicyVersion {
-            version: entry.version,
+            version: entry.version.0,
             hash: entry.hash,
             applied_at_ms: entry.applied_at_ms,
             applied_by: match entry.author.file() {
@@ -311,7 +333,7 @@ impl Catalog {
     }
 }
 
-/// Rows, metadata and connections have their own checksums and format versions.
+/// Adds no checksum or format version, because rows, metadata and connections have their own.
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_stdvec(value).expect("a vector grows as needed")
 }

@@ -6,7 +6,6 @@ use parking_lot::{Mutex, RwLock};
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::spawn_blocking;
-use ratelimit_core::types::ClusterVersion;
 use ratelimit_engine::{Engine, EngineError, backup};
 use tokio::sync::Notify;
 
@@ -14,6 +13,7 @@ use super::contents::{
     Author, Catalog, MAX_POLICY_TEXT_BYTES, ParsedPolicies, REPLICA_COUNTS, RawCatalog, encode,
 };
 use crate::proxy::Forwarder;
+use crate::revision::PolicySetVersion;
 use crate::start_error::StartError;
 
 /// Metadata key of the copy.
@@ -101,7 +101,7 @@ impl LocalCopy {
         let has_other_policies = catalog.version() != previous.version()
             || catalog.policies().text != previous.policies().text;
         if has_other_policies {
-            let replaced = (previous.version() > 0).then_some(&*previous);
+            let replaced = previous.is_fetched().then_some(&*previous);
             self.activate(&catalog, replaced)?;
         }
         *self.current.write() = Arc::new(catalog);
@@ -116,11 +116,11 @@ impl LocalCopy {
             .set_policies(catalog.policy_hash(), set.ipv6_prefix);
 
         tracing::info!(
-            policy_version = catalog.version(),
+            policy_version = catalog.version().0,
             hash = format!("{:016x}", catalog.policy_hash()),
             applied_by = catalog.head().active.author.name(),
             policies = set.policies.len(),
-            replaced = replaced.map(Catalog::version),
+            replaced = replaced.map(|old| old.version().0),
             removed = replaced.and_then(|old| removed_policies(&old.policies().set, set)),
             "policies activated"
         );
@@ -142,7 +142,7 @@ impl LocalCopy {
 }
 
 /// The node that creates a cluster stores the policies of its backup, or else its `file` as
-/// version 1. A joining node uses its file as version 0, and does not store it.
+/// version 1. A joining node uses its file for the time being, and does not store it.
 fn first_catalog(
     engine: &Engine,
     file: Option<&ParsedPolicies>,
@@ -151,7 +151,7 @@ fn first_catalog(
     let author = Author::File(engine.info().node);
     let file = file.cloned().ok_or(StartError::NoStoredPolicies);
     if !engine.info().is_bootstrap_node {
-        return Ok(Catalog::new(0, file?, author, 1, ClusterVersion::OLDEST));
+        return Ok(Catalog::unfetched(file?, author));
     }
     if !REPLICA_COUNTS.contains(&replicas) {
         return Err(StartError::BadReplicas { replicas });
@@ -164,14 +164,20 @@ fn first_catalog(
         Some(restored) => {
             let policies = ParsedPolicies::parse("the backup's policies", &restored.text)?;
             Catalog::new(
-                restored.version.max(1),
+                PolicySetVersion(restored.version).max(PolicySetVersion::FIRST),
                 policies,
                 Author::Restore,
                 replicas,
                 cluster_version,
             )
         }
-        None => Catalog::new(1, file?, author, replicas, cluster_version),
+        None => Catalog::new(
+            PolicySetVersion::FIRST,
+            file?,
+            author,
+            replicas,
+            cluster_version,
+        ),
     };
     engine
         .store()
@@ -195,7 +201,7 @@ pub(super) fn removed_policies(old: &PolicySet, new: &PolicySet) -> Option<Strin
 
 /// Parses a catalog on the blocking pool, because it may have tens of thousands of policies.
 pub(super) async fn parse(raw: RawCatalog) -> Result<Catalog, WireError> {
-    let version = raw.head.active.version;
+    let version = raw.head.active.version.0;
     let parsed = spawn_blocking(move || raw.parse()).await;
     parsed.map_err(|_| WireError::ResponseLost)?.map_err(|error| WireError::CommandRefused {
         reason: format!(

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::contents::{Author, Catalog, Head, MAX_POLICY_TEXT_BYTES, ParsedPolicies, VersionEntry};
 use super::message::PolicyChange;
+use crate::revision::PolicySetVersion;
 
 pub(super) const NO_POLICIES_MESSAGE: &str = "the file has no policies, so all checks would fail; \
     to remove the active policies, keep one unused policy in the file";
@@ -54,7 +55,7 @@ pub(super) struct FileProgress {
     ///
     /// A rollback to the file's contents does not move it: the file has yet to receive the change
     /// that was rolled back.
-    last_applied: Option<u64>,
+    last_applied: Option<PolicySetVersion>,
 }
 
 impl FileProgress {
@@ -115,12 +116,13 @@ impl FileTracker {
             return FileAction::IgnoreChange;
         }
 
+        let last_applied = self.progress.last_applied;
         // Even a file that equals the copy goes to the owner, since the copy may be out of date.
         let change = PolicyChange {
             text: file.text.as_ref().to_owned(),
             author: Author::File(self.node),
             expected: (reason == LoadReason::Startup).then(|| vec![active.policy_tag()]),
-            applied_after: Some(self.progress.last_applied.unwrap_or(0)),
+            applied_after: Some(last_applied.unwrap_or(PolicySetVersion::UNFETCHED)),
         };
         let hash = file.hash;
         self.pending = Some(PendingChange { change, hash });
@@ -133,7 +135,7 @@ impl FileTracker {
 
     /// Records that the owner has answered the pending change with `catalog`. Returns the version
     /// as which the change was applied, now or earlier.
-    pub(super) fn on_answered(&mut self, catalog: &Catalog) -> Option<u64> {
+    pub(super) fn on_answered(&mut self, catalog: &Catalog) -> Option<PolicySetVersion> {
         let PendingChange { change, hash } = self.pending.take()?;
         self.progress.hash = Some(hash);
         let version = find_applied(catalog.head(), &change, hash)?;
@@ -152,14 +154,15 @@ impl FileTracker {
     /// A file that has never changed is looked up in the history, but only once. If other files
     /// later return to its contents, it has yet to receive the change that they have reverted.
     pub(super) fn advance(&mut self, active: &Catalog) -> FileProgress {
-        if self.progress.last_applied.is_none() && self.pending.is_none() && active.version() > 0 {
+        if self.progress.last_applied.is_none() && self.pending.is_none() && active.is_fetched() {
             let is_from_this_file = |entry: &&VersionEntry| {
                 let has_contents = self.progress.hash == Some(entry.hash);
                 let file = entry.file();
                 file.is_some_and(|node| node == self.node || has_contents)
             };
             let newest = active.head().versions().find(is_from_this_file);
-            self.progress.last_applied = Some(newest.map_or(1, |entry| entry.version));
+            let version = newest.map_or(PolicySetVersion::FIRST, |entry| entry.version);
+            self.progress.last_applied = Some(version);
         }
         self.progress
     }
@@ -196,7 +199,11 @@ pub(super) fn check_length(text: &str) -> Result<(), String> {
 ///
 /// Suppose that all files change from A to B to C, and that one lags. When it becomes B, it must
 /// not take the cluster back. But if it becomes B again after it has reached C, that is a revert.
-pub(super) fn find_applied(head: &Head, change: &PolicyChange, hash: u64) -> Option<u64> {
+pub(super) fn find_applied(
+    head: &Head,
+    change: &PolicyChange,
+    hash: u64,
+) -> Option<PolicySetVersion> {
     let after = change.applied_after?;
     let mut oldest = None;
     for entry in head.versions().take_while(|entry| entry.version > after) {

@@ -6,6 +6,7 @@ use ratelimit_core::types::{ClusterVersion, NodeId, VersionRange};
 use serde::{Deserialize, Serialize};
 
 use super::contents::{Author, RawCatalog};
+use crate::revision::PolicySetVersion;
 
 /// `Copy` and `Promise` are for any node, and the others for the owner of the catalog's slot.
 #[derive(Debug, Serialize, Deserialize)]
@@ -13,7 +14,7 @@ pub(super) enum Request {
     /// Reads the receiver's copy.
     Copy,
     /// Reads the text of a version.
-    Text(u64),
+    Text(PolicySetVersion),
     SetPolicies(PolicyChange),
     SetReplicas(u8),
     Finalize,
@@ -29,7 +30,7 @@ pub(super) struct PolicyChange {
     pub(super) expected: Option<Vec<PolicyTag>>,
     /// For a followed file: a version above this one may be the same change, applied through
     /// another node's file. See [`super::file::find_applied`].
-    pub(super) applied_after: Option<u64>,
+    pub(super) applied_after: Option<PolicySetVersion>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -36,3 +36,4 @@ pub use self::contents::Catalog;
 #[cfg(test)]
 pub(crate) use self::contents::MAX_POLICY_TEXT_BYTES;
 pub use self::service::CatalogService;
+pub use crate::revision::PolicySetVersion;

@@ -17,7 +17,7 @@ use super::file::{NO_POLICIES_MESSAGE, find_applied};
 use super::message::{Obstacle, Outcome, PolicyChange, RequestError};
 use super::peers::PeerRevisions;
 use super::rows::{CatalogRows, WriteError};
-use crate::revision::Revision;
+use crate::revision::{PolicySetVersion, Revision};
 
 /// How long a change waits for earlier ones.
 const TURN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -111,7 +111,10 @@ impl CatalogOwner {
     }
 
     /// The text of a committed version, if it is kept.
-    pub(super) async fn text(&self, version: u64) -> Result<Option<String>, RequestError> {
+    pub(super) async fn text(
+        &self,
+        version: PolicySetVersion,
+    ) -> Result<Option<String>, RequestError> {
         let (_turn, rows) = self.take_turn().await?;
         let current = self.read_committed(&rows).await?;
         let text = current
@@ -194,7 +197,7 @@ impl CatalogOwner {
             latest = latest.with_policies(latest.policies().clone(), author);
         } else if self.has_conflicting_copy(&latest) {
             // Only a newer revision makes that peer give up its copy.
-            latest = latest.with_replicas(latest.replicas());
+            latest = latest.with_next_settings_version();
         }
         Ok(latest)
     }

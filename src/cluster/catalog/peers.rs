@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ratelimit_core::types::NodeId;
 use tokio::sync::watch;
 
-use crate::revision::Revision;
+use crate::revision::{PolicySetVersion, Revision};
 
 /// Each of the other members, with the revision that it has announced on its current connection.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl PeerRevisions {
 
     /// Resolves once every connected member enforces this version of the policies, or a later one.
     /// Cancel safe.
-    pub(super) async fn wait_for_policies(&self, version: u64) {
+    pub(super) async fn wait_for_policies(&self, version: PolicySetVersion) {
         let mut peers = self.0.subscribe();
         let has_version = |revision: &Revision| revision.policies >= version;
         let caught_up = peers.wait_for(|peers| peers.values().flatten().all(has_version));

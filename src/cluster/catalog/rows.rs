@@ -12,6 +12,7 @@ use ratelimit_engine::table::system_rows::MAX_SYSTEM_VALUE_BYTES;
 
 use super::contents::{Head, MAX_VERSIONS, VersionEntry, encode};
 use super::message::{Obstacle, RequestError};
+use crate::revision::PolicySetVersion;
 
 const HEAD_ROW: u32 = 0;
 const AREAS: u64 = MAX_VERSIONS as u64 + 1;
@@ -73,7 +74,11 @@ impl<'a> CatalogRows<'a> {
         self.commit(&[(HEAD_ROW, &encode(head))]).await
     }
 
-    pub(super) async fn write_text(&self, version: u64, text: &str) -> Result<(), WriteError> {
+    pub(super) async fn write_text(
+        &self,
+        version: PolicySetVersion,
+        text: &str,
+    ) -> Result<(), WriteError> {
         let mut chunks: Vec<&[u8]> = text.as_bytes().chunks(MAX_SYSTEM_VALUE_BYTES).collect();
         // Empty rows end the text, and free the rest of a longer one that had the area before.
         let row_count = self.chunks(version).len().max(chunks.len() + 1);
@@ -86,7 +91,7 @@ impl<'a> CatalogRows<'a> {
         Ok(())
     }
 
-    fn chunks(&self, version: u64) -> Vec<Vec<u8>> {
+    fn chunks(&self, version: PolicySetVersion) -> Vec<Vec<u8>> {
         let rows = self.engine.table().system_rows();
         let values = area(version).map(|number| rows.get(number));
         values.take_while(|value| !value.is_empty()).collect()
@@ -109,8 +114,8 @@ impl<'a> CatalogRows<'a> {
 }
 
 /// The numbers of the rows for the text of `version`.
-fn area(version: u64) -> std::ops::Range<u32> {
-    let index = u32::try_from(version % AREAS).expect("the areas are few");
+fn area(version: PolicySetVersion) -> std::ops::Range<u32> {
+    let index = u32::try_from(version.0 % AREAS).expect("the areas are few");
     let first = (index + 1) * ROWS_PER_AREA;
     first..first + ROWS_PER_AREA
 }

@@ -24,7 +24,7 @@ use crate::audit::admin_change;
 use crate::options::{ClusterOptions, LoadedPolicyFile};
 use crate::peer::{SnapshotClient, SnapshotStreamError};
 use crate::proxy::Forwarder;
-use crate::revision::Revision;
+use crate::revision::{PolicySetVersion, Revision};
 use crate::start_error::StartError;
 
 /// Metadata key of the [`FileProgress`].
@@ -125,9 +125,9 @@ impl CatalogService {
 
         let version = catalog.version();
         let replaced = match outcome {
-            Outcome::Changed => version.saturating_sub(1),
-            Outcome::Unchanged => version,
-            Outcome::Conflict => return Err(WireError::PoliciesChanged { version }),
+            Outcome::Changed => version.0.saturating_sub(1),
+            Outcome::Unchanged => version.0,
+            Outcome::Conflict => return Err(WireError::PoliciesChanged { version: version.0 }),
         };
         self.wait_for_peers(version).await;
         Ok((catalog.active_policies(), replaced))
@@ -135,7 +135,7 @@ impl CatalogService {
 
     /// Gives the other nodes time to activate `version`. One that takes longer knows that it is
     /// [behind](Self::update_staleness), unless it is suspended.
-    async fn wait_for_peers(&self, version: u64) {
+    async fn wait_for_peers(&self, version: PolicySetVersion) {
         let caught_up = self.peers.wait_for_policies(version);
         timeout(PROPAGATION_TIMEOUT, caught_up).await.ok();
     }
@@ -155,6 +155,7 @@ impl CatalogService {
 
     /// The text of a version, or `None` if the cluster does not keep it.
     pub(crate) async fn text(&self, version: u64) -> Result<Option<String>, WireError> {
+        let version = PolicySetVersion(version);
         let current = self.current();
         if version == current.version() {
             return Ok(Some(current.active_policies().text));
@@ -268,7 +269,7 @@ impl CatalogService {
         let is_only_replica = slot.is_some_and(|slot| slot.replicas.as_slice() == [local]);
         let is_cut_off = self.peers.are_all_silent() && !is_only_replica;
 
-        let may_be_stale = version == 0 || newer.is_some() || is_cut_off;
+        let may_be_stale = version == PolicySetVersion::UNFETCHED || newer.is_some() || is_cut_off;
         self.engine.policies().current().set_stale(may_be_stale);
     }
 
@@ -467,11 +468,11 @@ fn log_loaded_file(action: FileAction, state: &PolicyFileState) {
 }
 
 /// Says why the owner has not applied a change of this node's file.
-fn log_skipped_change(applied_as: Option<u64>) {
+fn log_skipped_change(applied_as: Option<PolicySetVersion>) {
     if let Some(version) = applied_as {
         // This is routine while a change reaches the nodes' files one by one.
         tracing::info!(
-            applied_as = version,
+            applied_as = version.0,
             "the policy file differs from the active policies, which stay because its change was \
              applied before and has been replaced since; see `ratelimitctl policy history`"
         );
@@ -488,12 +489,12 @@ fn log_applied_file(catalog: &Catalog) {
     let Some(replaced) = catalog.head().versions().nth(1) else {
         return;
     };
-    admin_change::record_policy_file(replaced.version, catalog.version());
+    admin_change::record_policy_file(replaced.version.0, catalog.version().0);
 
     if replaced.file().is_none() {
         tracing::warn!(
-            replaced = replaced.version,
-            policy_version = catalog.version(),
+            replaced = replaced.version.0,
+            policy_version = catalog.version().0,
             "the policy file replaced the active policies; add changes made with `policy apply` to \
              the file as well"
         );

@@ -13,6 +13,7 @@ use super::copy::removed_policies;
 use super::file::*;
 use super::message::{Request, RequestError, Response};
 use super::owner::evaluate;
+use crate::revision::PolicySetVersion;
 
 fn parse(text: &str) -> ParsedPolicies {
     ParsedPolicies::parse("f", text).unwrap()
@@ -47,6 +48,7 @@ impl TestCluster {
     }
 
     fn without_nodes(version: u64, author: Author) -> Self {
+        let version = PolicySetVersion(version);
         Self {
             catalog: Catalog::new(version, file(1), author, 1, ClusterVersion::NEWEST),
             nodes: Vec::new(),
@@ -145,7 +147,7 @@ fn the_hash_ignores_formatting() {
 #[test]
 fn the_largest_catalog_fits_its_row_and_its_frame() {
     let mut catalog = Catalog::new(
-        u64::MAX / 2,
+        PolicySetVersion(u64::MAX / 2),
         file(1),
         Author::Restore,
         3,

@@ -49,12 +49,13 @@ impl Default for FetchBackoff {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::revision::PolicySetVersion;
 
     #[test]
     fn repeated_fetches_back_off_and_a_new_revision_is_fetched_immediately() {
         let mut backoff = FetchBackoff::default();
         let revision = |policies| Revision {
-            policies,
+            policies: PolicySetVersion(policies),
             ..Revision::default()
         };
         let at = |seconds: u64| MonoTime::from_ns(seconds * 1_000_000_000);

@@ -64,7 +64,7 @@ impl NodeBackend {
 
     /// 0 until a joining node has fetched the cluster's policies.
     fn policies_version(&self) -> u64 {
-        self.cluster.enter(|it| it.catalog.current().version())
+        self.cluster.enter(|it| it.catalog.current().version().0)
     }
 }
 

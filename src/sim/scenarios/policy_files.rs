@@ -219,7 +219,8 @@ impl Deployment {
         let catalog = |world: &World, id| Some(world.node(id)?.cluster.catalog.current());
         let has_caught_up = |world: &World| {
             let mut copies = world.machines().into_iter().map(|id| catalog(world, id));
-            let is_everywhere = copies.all(|copy| copy.is_some_and(|it| it.version() >= expected));
+            let is_everywhere =
+                copies.all(|copy| copy.is_some_and(|it| it.version().0 >= expected));
             is_everywhere && world.is_served(Slot::SYSTEM)
         };
         if !self.world.run_until(20 * SECOND, has_caught_up) {

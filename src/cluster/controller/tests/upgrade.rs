@@ -185,7 +185,7 @@ async fn a_node_that_joins_an_interrupted_finalization_makes_the_promise_too() {
 
     let two = machines.start("two", NEW, Some(&one)).unwrap();
     eventually("the node has the catalog", async || {
-        two.cluster().catalog.current().version() > 0
+        two.cluster().catalog.current().is_fetched()
     })
     .await;
     assert_eq!(two.engine().versions().promised(), NEW);
