@@ -76,13 +76,11 @@ impl<'a> LockedKey<'a> {
 
     /// Whether the key has live counts or open reservations.
     pub(super) fn has_usage(&self, index: RecordIndex) -> bool {
-        self.state(index).counts_expire_at() > self.now
-            || self
-                .stripe
-                .reservations(self.query.id)
-                .summary(self.now)
-                .count
-                > 0
+        if self.state(index).counts_expire_at() > self.now {
+            return true;
+        }
+        let reservations = self.stripe.reservations(self.query.id);
+        reservations.summary(self.now).count > 0
     }
 
     /// The tag of the grants that the key now gets, if it has these `counters`.
