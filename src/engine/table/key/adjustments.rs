@@ -9,8 +9,9 @@ use ratelimit_core::types::{Grant, GrantedPermits, RefundTag};
 
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
+use super::names::Access;
 use super::quarantine::{self, QuarantineLeft};
-use super::{blocks, checks, outcomes, overrides, records};
+use super::{blocks, checks, conversion, outcomes, overrides, records};
 use crate::table::query::{
     AppliedCharge, AppliedUpdate, CheckOutcome, KeyUnavailable, KeyUpdate, NoVerdict, UpdateError,
 };
@@ -24,7 +25,7 @@ pub(crate) fn update(
     let found = key.find()?;
     // A block stops new grants. Earlier ones are still settled under the key's limits.
     let effective = EffectiveLimits::beneath_block(key, found);
-    records::follow_policy_change(key, found, &effective);
+    records::refresh_unless_inline(key, found, &effective);
     let limits = effective.limits();
     let context = effective.context;
     match update {
@@ -61,7 +62,7 @@ pub(crate) fn charge(key: &mut LockedKey<'_>) -> Result<AppliedCharge, UpdateErr
     let effective = EffectiveLimits::beneath_block(key, found);
     let limits = effective.limits();
     let cost = key.query.cost;
-    quarantine::require_available(key, found, &effective)?;
+    quarantine::expire_or_refuse(key, found, &effective)?;
     if !limits.is_counted() {
         return match checks::peek(key) {
             Err(NoVerdict::Unavailable(cause)) => Err(cause.into()),
@@ -70,14 +71,14 @@ pub(crate) fn charge(key: &mut LockedKey<'_>) -> Result<AppliedCharge, UpdateErr
     }
     if cost == 0 {
         // This changes nothing, so a copy will do. A peek would ask for a concurrency permit.
-        records::follow_policy_change(key, found, &effective);
-        let mut copy = records::state(key, found, &effective).into_owned();
+        records::refresh_unless_inline(key, found, &effective);
+        let mut copy = conversion::converted_state(key, found, &effective).into_owned();
         let verdict = copy.charge(limits, 0, effective.context);
         let outcome = charge_outcome(key, verdict, limits);
         return Ok(AppliedCharge::uncounted(outcome));
     }
 
-    let index = match records::adopt_or_admit(key, found, &effective) {
+    let index = match records::open_for_counting(key, found, &effective) {
         Ok(index) => index,
         // This is no outage, so it is answered as for a check, also in shadow mode.
         Err(refusal @ KeyUnavailable::NewKeyRefused(_)) => {
@@ -147,7 +148,7 @@ pub(crate) fn refund_with_current_tag(
 ) -> Result<AppliedUpdate, UpdateError> {
     let found = key.find()?;
     let effective = EffectiveLimits::beneath_block(key, found);
-    records::follow_policy_change(key, found, &effective);
+    records::refresh_unless_inline(key, found, &effective);
     let Some(tag) = found.and_then(|index| current_tag(key, index)) else {
         return Ok(AppliedUpdate::NO_CHANGE);
     };
@@ -289,7 +290,7 @@ pub(crate) fn set_usage(
     if effective.lacks_wall_time() {
         return Err(KeyUnavailable::UntrustedClock.into());
     }
-    if found.is_some_and(|index| records::needs_text_to_convert(key, index, &effective)) {
+    if found.is_some_and(|index| conversion::needs_text_to_convert(key, index, &effective)) {
         return Err(UpdateError::NeedsText);
     }
 
@@ -313,7 +314,13 @@ pub(crate) fn set_usage(
         }
     }
 
-    let index = records::adopt_or_insert(key, found, &effective)?;
+    let index = if let Some(index) = found {
+        records::refresh(key, index, &effective, Access::Counting);
+        index
+    } else {
+        records::make_room(key)?;
+        records::insert(key, &effective)
+    };
     let was_quarantined = key.stripe.quarantine_mut().remove(key.query.id);
     let now = key.now;
     key.stripe.modify(index, |state| {

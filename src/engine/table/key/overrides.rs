@@ -5,7 +5,7 @@ use ratelimit_core::policy::KeyOverride;
 
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
-use super::records::Access;
+use super::names::{self, Access};
 use super::{blocks, quarantine, records};
 use crate::table::query::{LayerChange, UpdateError};
 use crate::table::stripe::record_map::RecordIndex;
@@ -25,11 +25,13 @@ pub(crate) fn change_override(
 ) -> Result<(Option<KeyOverride>, Option<u64>), UpdateError> {
     let found = key.find()?;
     let effective = EffectiveLimits::of(key, found);
-    quarantine::require_writable(key, found, &effective)?;
+    quarantine::expire_or_refuse_write(key, found, &effective)?;
 
-    let index = match found {
-        Some(index) => index,
-        None => records::try_insert(key, &effective)?,
+    let index = if let Some(index) = found {
+        index
+    } else {
+        records::make_room(key)?;
+        records::insert(key, &effective)
     };
     let now = key.now;
     let before = overrides_in_force(key)?;
@@ -45,7 +47,7 @@ pub(crate) fn change_override(
     // Convert now, even beneath a block: by the next check, the counts may have expired under
     // the old limits.
     let changed = EffectiveLimits::beneath_block(key, Some(index));
-    records::adopt(key, index, &changed, Access::NotCounting);
+    records::refresh(key, index, &changed, Access::NotCounting);
     let replaced = before.into_iter().find(|old| old.layer() == layer);
     // An admin's block does not replace an automatic one, but lies on top of it.
     let keeps_automatic = key.layers(Some(index)).has_several_blocks();
@@ -64,14 +66,15 @@ pub(crate) fn pause(
         return Ok((0, key.confirm_ownership()));
     }
     let effective = EffectiveLimits::of(key, found);
-    quarantine::require_writable(key, found, &effective)?;
+    quarantine::expire_or_refuse_write(key, found, &effective)?;
 
     let index = if let Some(index) = found {
-        records::follow_policy_change(key, found, &effective);
+        records::refresh_unless_inline(key, found, &effective);
         index
     } else {
         // Clients can pause, so a new key is admitted like that of a check.
-        records::adopt_or_admit(key, None, &effective)?
+        records::admit(key)?;
+        records::insert(key, &effective)
     };
 
     let now = key.now;
@@ -103,5 +106,5 @@ pub(super) fn change_layers(
     let now = key.now;
     key.stripe
         .modify_and_reindex(index, |state| state.change_layers(now, change));
-    records::update_name(key, index, Access::NotCounting);
+    names::update_name(key, index, Access::NotCounting);
 }
