@@ -3,11 +3,37 @@
 const TIMEOUT_MS = 8000;
 const TOKEN_ITEM = "ratelimit-token";
 
+/**
+ * Tells whether a response has become stale while it was on its way. For example, if the user looks
+ * up `alice` and then `bob`, a slow response about `alice` must not appear on the page of `bob`.
+ */
+export class StaleGuard {
+  #generation = 0;
+
+  /** Makes the responses to all requests so far stale. */
+  invalidate() {
+    this.#generation += 1;
+  }
+
+  /** Call this before a request. It returns the function `isStale`, to call after the response. */
+  watch() {
+    const generation = this.#generation;
+    return () => generation !== this.#generation;
+  }
+}
+
 /** The token of this tab. It is never put in a cookie, so no other site can make use of it. */
 export const token = {
+  guard: new StaleGuard(),
   get: () => sessionStorage.getItem(TOKEN_ITEM),
-  set: (value) => sessionStorage.setItem(TOKEN_ITEM, value),
-  clear: () => sessionStorage.removeItem(TOKEN_ITEM),
+  set(value) {
+    sessionStorage.setItem(TOKEN_ITEM, value);
+    token.guard.invalidate();
+  },
+  clear() {
+    sessionStorage.removeItem(TOKEN_ITEM);
+    token.guard.invalidate();
+  },
 };
 
 /** Whether `role` may read overrides, denials, lists of keys and the policy file. */

@@ -105,8 +105,9 @@ function showFreshness(data) {
 async function refreshCluster() {
   if (isLocked && !token.get()) return;
   const bearer = token.get();
+  const isStale = token.guard.watch();
   const response = await request("v1/cluster", { bearer });
-  if (bearer !== token.get()) return;
+  if (isStale()) return;
   isLocked = response.status === 401;
   if (response.ok) {
     const cluster = response.body;
@@ -146,13 +147,14 @@ async function refreshCluster() {
 async function refreshSession() {
   const bearer = token.get();
   if (!bearer || role === "probe") return;
+  const isStale = token.guard.watch();
   const response = await request("v1/token", { bearer });
-  if (bearer !== token.get()) return;
+  if (isStale()) return;
   if (response.status === 401 || response.code === "no-token") return signOut();
   if (response.ok && response.body.role !== role) setRole(response.body.role);
   if (!canView(role)) return;
   const hotKeys = await request("v1/hot-keys", { bearer });
-  if (bearer === token.get()) showMostDeniedKeys(hotKeys);
+  if (!isStale()) showMostDeniedKeys(hotKeys);
 }
 
 function setRole(value) {
@@ -181,9 +183,10 @@ function signIn() {
       if (response.status === 401) return "This token is not valid.";
       if (!response.ok) return response.message;
       token.set(bearer);
+      const isStale = token.guard.watch();
       // The pages take their defaults from the policies, of which this token may have only some.
       await refreshCluster();
-      if (bearer === token.get()) setRole(response.body.role);
+      if (!isStale()) setRole(response.body.role);
       refreshSession();
       return null;
     },

@@ -1,6 +1,6 @@
 // The recent denials of one key, by minute and cause.
 
-import { listedKey, literalKeyPath, request } from "./api.js";
+import { listedKey, literalKeyPath, request, StaleGuard } from "./api.js";
 import { byId, html, sentence, update } from "./dom.js";
 import * as format from "./format.js";
 import { column, errorMessage, placeholder, table } from "./widgets.js";
@@ -9,6 +9,7 @@ const body = byId("denials-body");
 
 /** The key that is shown, as `{ policy, key, key_hash, isRefused }`, or `null`. */
 let current = null;
+const guard = new StaleGuard();
 
 export function describeCause({ type, limit, reserved }) {
   switch (type) {
@@ -29,17 +30,18 @@ export function describeCause({ type, limit, reserved }) {
 
 /** Shows the denials of `target` from the next refresh on, or none if it is `null`. */
 export function openDenials(target) {
+  guard.invalidate();
   current = target && { policy: target.policy, key: target.key, key_hash: target.key_hash };
   update(body, current && placeholder("Loading…"));
 }
 
 /** Returns the key as the node lists it, or `null` if the node has not said. */
 export async function refreshDenials() {
-  const target = current;
-  if (!target || target.isRefused) return null;
-  const response = await request(literalKeyPath("denials", target));
-  if (target !== current) return null;
-  target.isRefused = response.isRefused;
+  if (!current || current.isRefused) return null;
+  const isStale = guard.watch();
+  const response = await request(literalKeyPath("denials", current));
+  if (isStale()) return null;
+  current.isRefused = response.isRefused;
   if (response.ok) update(body, describeRecord(response.body));
   else update(body, html("div", { class: "placeholder" }, errorMessage(response.message)));
   return response.ok ? listedKey(response.body) : null;

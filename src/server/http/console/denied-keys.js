@@ -1,6 +1,6 @@
 // The lists of the keys with the most denials, and with the most would-be denials.
 
-import { canView, request } from "./api.js";
+import { canView, request, StaleGuard } from "./api.js";
 import { describeCause } from "./denials.js";
 import { bar, byId, html, update } from "./dom.js";
 import * as format from "./format.js";
@@ -18,6 +18,7 @@ const OVERVIEW_LIST = { ...POLICY_LISTS.denied, id: "hot-keys", showsPolicy: tru
 let role = "unknown";
 /** The policy whose lists are shown, as `{ policy, isRefused }`, or `null`. */
 let current = null;
+const guard = new StaleGuard();
 
 export function setDeniedKeysRole(value) {
   role = value;
@@ -31,16 +32,17 @@ export function showMostDeniedKeys(response) {
 }
 
 export function openDeniedKeys(policy) {
+  guard.invalidate();
   current = policy && canView(role) ? { policy } : null;
   for (const list of Object.values(POLICY_LISTS)) showNotice(list, accessNotice(role, "these keys"));
 }
 
 export async function refreshDeniedKeys() {
-  const target = current;
-  if (!target || target.isRefused) return;
-  const response = await request(withQuery("v1/hot-keys", { policy: target.policy }));
-  if (target !== current) return;
-  target.isRefused = response.isRefused;
+  if (!current || current.isRefused) return;
+  const isStale = guard.watch();
+  const response = await request(withQuery("v1/hot-keys", { policy: current.policy }));
+  if (isStale()) return;
+  current.isRefused = response.isRefused;
   for (const [field, list] of Object.entries(POLICY_LISTS)) show(list, field, response);
 }
 

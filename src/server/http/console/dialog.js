@@ -1,9 +1,11 @@
 // The modal dialog, for signing in and for confirming an action.
 
+import { StaleGuard } from "./api.js";
 import { byId, sentence } from "./dom.js";
 
 const dialog = byId("dialog");
 const form = dialog.querySelector("form");
+const guard = new StaleGuard();
 
 /** The open dialog's `submit`, or `null` while it is running. */
 let onSubmit = null;
@@ -28,6 +30,7 @@ export function openDialog({ title, text, fields = [], choices = {}, values = {}
     form.elements[name].prepend(...list.map(({ value, label }) => new Option(label, value)));
   }
   for (const [name, value] of Object.entries(values)) form.elements[name].value = value ?? "";
+  guard.invalidate();
   onSubmit = submit;
   container = document.activeElement.closest("[tabindex]");
   dialog.showModal();
@@ -47,10 +50,11 @@ form.addEventListener("submit", async (event) => {
   if (!submit) return;
   onSubmit = null;
   form.ariaBusy = "true";
+  const isStale = guard.watch();
   const error = await submit(Object.fromEntries(new FormData(form)));
   form.ariaBusy = null;
   // The user may have moved on to another dialog.
-  if (onSubmit || !dialog.open) return;
+  if (isStale() || !dialog.open) return;
   onSubmit = submit;
   if (error) byId("dialog-error").replaceChildren(...sentence(error));
   else closeDialog();

@@ -1,6 +1,6 @@
 // Finds the policies that have denied a key, for somebody who knows only the key.
 
-import { literalKeyPath, request } from "./api.js";
+import { literalKeyPath, request, StaleGuard } from "./api.js";
 import { describeCause, describeNoDenials } from "./denials.js";
 import { byId, html, update } from "./dom.js";
 import * as format from "./format.js";
@@ -8,12 +8,10 @@ import { privateUrl } from "./router.js";
 import { INLINE_POLICIES, column, table } from "./widgets.js";
 
 const container = byId("key-search");
-
-/** Numbers the searches, so that a newer one stops the one before. */
-let lastSearch = 0;
+const guard = new StaleGuard();
 
 export function clearSearch() {
-  lastSearch += 1;
+  guard.invalidate();
   update(container);
 }
 
@@ -22,13 +20,14 @@ export function clearSearch() {
  * and does not poll.
  */
 export async function searchPolicies(name, policies) {
-  const thisSearch = ++lastSearch;
+  guard.invalidate();
+  const isStale = guard.watch();
   const names = policies.map(({ name }) => name).filter((name) => name !== INLINE_POLICIES);
   const results = [];
   show(name, results, "Searching…");
   for (const policy of names) {
     const response = await request(literalKeyPath("denials", { policy, ...name }));
-    if (thisSearch !== lastSearch) return;
+    if (isStale()) return;
     results.push({ policy, response });
     show(name, results, "Searching…");
   }

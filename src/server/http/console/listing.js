@@ -3,7 +3,7 @@
 // The API's pages are unordered and may be empty. So this reads many of them, and then sorts,
 // searches and pages what it has read. It does not poll, because a listing involves every node.
 
-import { request } from "./api.js";
+import { request, StaleGuard } from "./api.js";
 import { html, update } from "./dom.js";
 import * as format from "./format.js";
 import { withQuery } from "./router.js";
@@ -22,6 +22,7 @@ export class Listing {
   #body;
   /** The filter and what has been read for it, or `null` while a notice is shown. */
   #scan = null;
+  #guard = new StaleGuard();
   #pageIndex = 0;
 
   /**
@@ -43,6 +44,7 @@ export class Listing {
 
   /** Forgets all keys, and shows `notice` instead. */
   clear(notice) {
+    this.#guard.invalidate();
     this.#scan = null;
     this.#search.value = "";
     update(this.#body, notice);
@@ -53,6 +55,7 @@ export class Listing {
     for (const [name, value] of Object.entries(filter)) this.#form.elements[name].value = value;
     const isSameFilter = JSON.stringify(filter) === JSON.stringify(this.#scan?.filter);
     if (!isSameFilter) this.#pageIndex = 0;
+    this.#guard.invalidate();
     this.#scan = { filter, emptyText, entries: [], cursor: null, state: "reading", startedAt: Date.now() };
     return this.#read();
   }
@@ -78,6 +81,7 @@ export class Listing {
   async #readPages(scan) {
     const { path, field } = this.#options;
     const maxEntries = scan.entries.length + MAX_ENTRIES_PER_READ;
+    const isStale = this.#guard.watch();
     for (let sent = 0; sent < MAX_REQUESTS_PER_READ; sent++) {
       const params = { ...scan.filter, cursor: scan.cursor, timeout_ms: PAGE_TIMEOUT_MS };
       const response = await request(withQuery(path, params));
@@ -88,7 +92,7 @@ export class Listing {
       scan.entries.push(...response.body[field]);
       scan.cursor = response.body.next_cursor;
       if (!scan.cursor) return "complete";
-      if (scan !== this.#scan || scan.entries.length >= maxEntries) break;
+      if (isStale() || scan.entries.length >= maxEntries) break;
     }
     return "paused";
   }

@@ -1,7 +1,7 @@
 // The page of one key: its usage, its recent denials, its layers, and the admin actions on it.
 
 import { RESET, confirmAction, removeLayer, setLayer } from "./actions.js";
-import { canView, literalKeyPath, looksLikeHash, policyPath, request } from "./api.js";
+import { canView, literalKeyPath, looksLikeHash, policyPath, request, StaleGuard } from "./api.js";
 import { openDenials, refreshDenials } from "./denials.js";
 import { byId, copyText, html, sentence, update } from "./dom.js";
 import * as format from "./format.js";
@@ -23,8 +23,9 @@ let showsDetails = false;
  * `layers`, top first, and the `policyDetail` with the tiers.
  */
 let current = null;
-/** Numbers the loads, so that a slow response cannot replace a newer one. */
-let lastLoad = 0;
+const keyGuard = new StaleGuard();
+/** Each load also invalidates this one, so that a slow poll cannot hide the effect of an action. */
+const loadGuard = new StaleGuard();
 
 export const lookupPage = { setRole, open, refresh };
 
@@ -58,7 +59,8 @@ async function open({ policy = "", key = "", key_hash = "" }, policies) {
 /** Removes everything about the previous key. `target` may be `null`. */
 function select(target) {
   current = target;
-  lastLoad += 1;
+  keyGuard.invalidate();
+  loadGuard.invalidate();
   update(result, target && [keyHeading(target), html("p", { class: "muted" }, "Loading…")]);
   update(settings, target && placeholder("Loading…"));
   clearSearch();
@@ -84,14 +86,15 @@ async function loadDenialsAndLink() {
 
 async function load() {
   const target = current;
-  const thisLoad = ++lastLoad;
+  loadGuard.invalidate();
+  const isStale = loadGuard.watch();
   const readableLayers = showsDetails ? Object.keys(LAYERS) : [];
   const [usage, policy, ...layers] = await Promise.all([
     request(literalKeyPath("keys", target)),
     request(policyPath(target.policy)),
     ...readableLayers.map((layer) => request(literalKeyPath("overrides", target, layer))),
   ]);
-  if (thisLoad !== lastLoad) return;
+  if (isStale()) return;
 
   target.isRefused = usage.isRefused;
   if (target.isRefused) byId("key-details").hidden = true;
@@ -224,10 +227,10 @@ byId("copy-link").addEventListener("click", async () => {
 
 settings.addEventListener("click", ({ target: { dataset } }) => {
   if (!dataset.action) return;
-  const target = current;
+  const isStale = keyGuard.watch();
   say(null);
-  confirmAction(target, chooseAction(dataset), async (message) => {
-    if (target === current) await load();
-    if (target === current) say(sentence(message));
+  confirmAction(current, chooseAction(dataset), async (message) => {
+    if (!isStale()) await load();
+    if (!isStale()) say(sentence(message));
   });
 });

@@ -1,6 +1,6 @@
 // A policy's settings, and what each kept version of the policy file changed in them.
 
-import { canView, request } from "./api.js";
+import { canView, request, StaleGuard } from "./api.js";
 import { byId, html, update } from "./dom.js";
 import * as format from "./format.js";
 import { compareSettings, parseSettings } from "./policy-file.js";
@@ -13,6 +13,7 @@ const MAX_NAMES = 5;
 let role = "unknown";
 /** What is shown: `{ policy, etag, isRefused }`, where `etag` is that of the newest version. */
 let current = null;
+const guard = new StaleGuard();
 /** The settings of each kept version by its ETag. A version never changes, so it is read once. */
 let cache = new Map();
 
@@ -23,28 +24,29 @@ export function setHistoryRole(value) {
 }
 
 export function openHistory(policy) {
+  guard.invalidate();
   current = policy && canView(role) ? { policy } : null;
   update(byId("policy-settings"), accessNotice(role, "the policy's settings"));
   update(byId("policy-history"), accessNotice(role, "the policy's history"));
 }
 
 export async function refreshHistory() {
-  const target = current;
-  if (!target || target.isRefused) return;
+  if (!current || current.isRefused) return;
+  const isStale = guard.watch();
   const { versions, failure } = await readVersions();
-  if (target !== current) return;
+  if (isStale()) return;
   if (failure) {
     // Asking again would not help, and the node logs every refused token.
-    target.isRefused = failure.status === 401 || failure.status === 403;
-    target.etag = null;
+    current.isRefused = failure.status === 401 || failure.status === 403;
+    current.etag = null;
     update(byId("policy-settings"), placeholder("The policy file could not be read."));
     update(byId("policy-history"), html("div", { class: "placeholder" }, errorMessage(failure.message)));
   } else if (versions.length === 0) {
     for (const id of ["policy-settings", "policy-history"]) update(byId(id), placeholder("No policy file has been applied yet."));
-  } else if (versions[0].etag !== target.etag) {
-    target.etag = versions[0].etag;
+  } else if (versions[0].etag !== current.etag) {
+    current.etag = versions[0].etag;
     cache = new Map(versions.map(({ etag, settings }) => [etag, settings]));
-    show(target.policy, versions);
+    show(current.policy, versions);
   }
 }
 

@@ -1,6 +1,6 @@
 // The page of one policy: its limits, its traffic, the keys that it denies, and its history.
 
-import { policyPath, request } from "./api.js";
+import { policyPath, request, StaleGuard } from "./api.js";
 import { openDeniedKeys, refreshDeniedKeys } from "./denied-keys.js";
 import { byId, html, sentence, update } from "./dom.js";
 import { openHistory, refreshHistory, setHistoryRole } from "./policy-history.js";
@@ -23,11 +23,13 @@ const chart = checksChart(figure, [WOULD_BE_DENIALS]);
 
 /** The name of the policy that is shown. */
 let current;
+const guard = new StaleGuard();
 
 export const policyPage = {
   setRole: setHistoryRole,
 
   open({ policy }, policies) {
+    guard.invalidate();
     current = policy ?? policies[0]?.name;
     form.elements.policy.value = current ?? "";
     figure.hidden = true;
@@ -47,8 +49,9 @@ export const policyPage = {
 };
 
 async function refreshTraffic(policy) {
+  const isStale = guard.watch();
   const response = await request(policyPath(policy));
-  if (policy !== current) return;
+  if (isStale()) return;
   figure.hidden = !response.ok;
   if (!response.ok) return update(byId("policy-summary"), errorMessage(response.message));
 
