@@ -114,7 +114,8 @@ function describeHiding(override) {
 }
 
 /** Asks before it acts on `target`. If the key may have changed, it awaits `onChange(message)`. */
-export function confirmAction(target, { effect, send, done, ...dialog }, onChange) {
+export function confirmAction(target, action, onChange) {
+  const { effect, send, done, ...dialog } = action;
   const submit = async (values) => {
     const { method, resource, layer, body, done: message = done } = send(values);
     const pathOf = method === "DELETE" ? literalKeyPath : keyPath;

@@ -47,7 +47,8 @@ export const canView = (role) => role === "viewer" || role === "admin";
  * After `isRefused`, polling should stop: asking again would not help, and the node logs every
  * refused token.
  */
-export async function request(path, { method = "GET", body, bearer = token.get(), parse = JSON.parse } = {}) {
+export async function request(path, { method = "GET", body = undefined, bearer = token.get(), parse = JSON.parse } = {}) {
+  /** @type {Record<string, string>} */
   const headers = {};
   if (bearer) headers.Authorization = `Bearer ${bearer}`;
   if (body) headers["Content-Type"] = "application/json";

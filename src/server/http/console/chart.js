@@ -62,6 +62,7 @@ export class Chart {
     if (!(event.key in moves) || event.altKey || last < 0) return;
     event.preventDefault();
     this.#moveCursor(this.#points[Math.max(0, Math.min(moves[event.key], last))].time);
+    // biome-ignore lint/performance/useDomNodeTextContent: it would run the entries together
     this.#announcement.textContent = this.#legend.innerText;
   }
 

@@ -3,7 +3,7 @@
 import { canView, request, token } from "./console/api.js";
 import { setDeniedKeysRole, showMostDeniedKeys } from "./console/denied-keys.js";
 import { closeDialog, openDialog } from "./console/dialog.js";
-import { byId, html, sentence, svg, update } from "./console/dom.js";
+import { byId, html, onClick, sentence, svg, update } from "./console/dom.js";
 import * as format from "./console/format.js";
 import { lookupPage } from "./console/lookup.js";
 import { showNodes } from "./console/nodes.js";
@@ -66,8 +66,12 @@ function currentPageName() {
 
 function openPage() {
   const name = currentPageName();
-  for (const page of document.querySelectorAll("[data-page]")) page.hidden = page.dataset.page !== name;
-  for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.hash === `#${name}` ? "page" : null;
+  /** @type {NodeListOf<HTMLElement>} */
+  const pages = document.querySelectorAll("[data-page]");
+  /** @type {NodeListOf<HTMLAnchorElement>} */
+  const links = document.querySelectorAll("nav a");
+  for (const page of pages) page.hidden = page.dataset.page !== name;
+  for (const link of links) link.ariaCurrent = link.hash === `#${name}` ? "page" : null;
   if (policies) PAGES[name].open?.(currentRoute().params, policies);
 }
 
@@ -211,7 +215,7 @@ async function poll(refresh) {
 
 byId("session").addEventListener("click", () => (token.get() ? signOut() : signIn()));
 
-document.addEventListener("click", ({ target: { dataset } }) => {
+onClick(document, (dataset) => {
   if (dataset.signIn) signIn();
 });
 

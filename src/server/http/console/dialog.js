@@ -3,7 +3,7 @@
 import { StaleGuard } from "./api.js";
 import { byId, sentence } from "./dom.js";
 
-const dialog = byId("dialog");
+const dialog = /** @type {HTMLDialogElement} */ (byId("dialog"));
 const form = dialog.querySelector("form");
 const guard = new StaleGuard();
 
@@ -19,10 +19,11 @@ let container = null;
  * `submit` receives the entered values. It resolves to an error message, which keeps the dialog
  * open, or to nothing.
  */
-export function openDialog({ title, text, fields = [], choices = {}, values = {}, button, isDestructive, submit }) {
+export function openDialog({ title, text, fields = [], choices = {}, values = {}, button, isDestructive = false, submit }) {
+  const templates = /** @type {HTMLTemplateElement[]} */ (fields.map(byId));
   byId("dialog-title").textContent = title;
   byId("dialog-text").replaceChildren(...text);
-  byId("dialog-fields").replaceChildren(...fields.map((id) => byId(id).content.cloneNode(true)));
+  byId("dialog-fields").replaceChildren(...templates.map(({ content }) => content.cloneNode(true)));
   byId("dialog-error").replaceChildren();
   byId("dialog-submit").textContent = button;
   byId("dialog-submit").className = isDestructive ? "primary danger" : "primary";

@@ -3,7 +3,18 @@
 
 export const byId = (id) => document.getElementById(id);
 
-/** Creates an HTML element. Attributes and children that are `null` or `false` are left out. */
+/** @returns {HTMLInputElement} */
+export const inputOf = (form, name) => form.elements[name];
+
+/** Calls `listener` with the `dataset` of whatever is clicked within `container`. */
+export function onClick(container, listener) {
+  container.addEventListener("click", ({ target }) => listener(target.dataset));
+}
+
+/**
+ * Creates an HTML element. Attributes and children that are `null` or `false` are left out.
+ * @returns {HTMLElement}
+ */
 export function html(tag, attributes, ...children) {
   return fill(document.createElement(tag), attributes, children);
 }
@@ -53,6 +64,8 @@ export async function copyText(text) {
   return isCopied;
 }
 
+const dataId = (node) => node.dataset?.id;
+
 /**
  * Makes the content of `parent` equal to `children`, and touches only what differs. A poll
  * therefore keeps the focus and the selection, and a live region announces only real changes.
@@ -61,13 +74,13 @@ export async function copyText(text) {
  */
 export function update(parent, ...children) {
   const old = [...parent.childNodes];
-  const identified = new Map(old.map((node) => [node.dataset?.id, node]));
+  const identified = new Map(old.map((node) => [dataId(node), node]));
   const wanted = children.flat().filter(isPresent);
   const nodes = wanted.map((child, index) => {
     const node = child instanceof Node ? child : new Text(child);
-    const id = node.dataset?.id;
+    const id = dataId(node);
     const match = id === undefined ? old[index] : identified.get(id);
-    return match?.nodeName === node.nodeName && match.dataset?.id === id ? patch(match, node) : node;
+    return match?.nodeName === node.nodeName && dataId(match) === id ? patch(match, node) : node;
   });
   for (const node of old) {
     if (!nodes.includes(node)) node.remove();

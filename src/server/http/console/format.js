@@ -42,6 +42,7 @@ export const bytes = orNone((value) => {
   return `${threeDigits(value / 1024 ** power)} ${units[power]}`;
 });
 
+/** @type {[unit: string, ms: number][]} */
 const TIME_UNITS = [
   ["d", 86_400_000],
   ["h", 3_600_000],
@@ -68,6 +69,7 @@ export const time = (ms) => new Date(ms).toLocaleTimeString("en-GB");
 /** The local date and time, such as `3 Mar 2026, 14:05:09`. */
 export const dateTime = (ms) => new Date(ms).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "medium" });
 
+/** @type {Intl.DateTimeFormatOptions} */
 const MINUTE_FIELDS = { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" };
 const localMinute = new Intl.DateTimeFormat("en-GB", MINUTE_FIELDS).format;
 const localSecond = new Intl.DateTimeFormat("en-GB", { ...MINUTE_FIELDS, second: "2-digit" }).format;

@@ -4,7 +4,7 @@
 // searches and pages what it has read. It does not poll, because a listing involves every node.
 
 import { request, StaleGuard } from "./api.js";
-import { html, update } from "./dom.js";
+import { html, onClick, update } from "./dom.js";
 import * as format from "./format.js";
 import { withQuery } from "./router.js";
 import { errorMessage, placeholder, table } from "./widgets.js";
@@ -36,7 +36,7 @@ export class Listing {
     this.#body = card.querySelector(".listing");
 
     this.#search.addEventListener("input", () => this.#turnTo(0));
-    this.#body.addEventListener("click", ({ target: { dataset } }) => {
+    onClick(this.#body, (dataset) => {
       if (dataset.turnTo) this.#turnTo(Number(dataset.turnTo));
       if (dataset.readMore) this.#read();
     });

@@ -3,7 +3,7 @@
 import { RESET, confirmAction, removeLayer, setLayer } from "./actions.js";
 import { canView, literalKeyPath, looksLikeHash, policyPath, request, StaleGuard } from "./api.js";
 import { openDenials, refreshDenials } from "./denials.js";
-import { byId, copyText, html, sentence, update } from "./dom.js";
+import { byId, copyText, html, inputOf, onClick, sentence, update } from "./dom.js";
 import * as format from "./format.js";
 import { clearSearch, searchPolicies } from "./key-search.js";
 import { LAYERS, describeExpiry, describeNote, describeSettings } from "./layers.js";
@@ -11,7 +11,10 @@ import { meter } from "./meter.js";
 import { navigate, pageUrl, privateUrl } from "./router.js";
 import { SHADOW_MODE, accessNotice, errorMessage, keyHeading, placeholder, policyLink, tag } from "./widgets.js";
 
-const form = byId("lookup-form");
+const form = /** @type {HTMLFormElement} */ (byId("lookup-form"));
+const policyInput = inputOf(form, "policy");
+const keyInput = inputOf(form, "key");
+const hashInput = inputOf(form, "key_hash");
 const result = byId("key");
 const settings = byId("key-settings");
 
@@ -37,17 +40,17 @@ function setRole(role) {
   update(byId("lookup-locked"), form.hidden && accessNotice(role, "a key's usage"));
   form.reset();
   // A client may not read denials, and so cannot search all policies for them.
-  form.elements.policy.required = !showsDetails;
-  form.elements.policy.placeholder = showsDetails ? "Any" : "";
+  policyInput.required = !showsDetails;
+  policyInput.placeholder = showsDetails ? "Any" : "";
   select(null);
 }
 
 async function open({ policy = "", key = "", key_hash = "" }, policies) {
   if (form.hidden) return;
-  form.elements.policy.value = policy;
-  form.elements.key.value = key;
-  form.elements.key_hash.value = key_hash;
-  form.elements.key.required = !key_hash;
+  policyInput.value = policy;
+  keyInput.value = key;
+  hashInput.value = key_hash;
+  keyInput.required = !key_hash;
   const name = key_hash ? { key_hash } : key && { key };
   select(policy && name ? { policy, ...name } : null);
   if (showsDetails && name && !policy) return searchPolicies(name, policies);
@@ -198,23 +201,22 @@ function chooseAction({ action, layer }) {
 
 // A key is named either by its text or by its hash.
 form.addEventListener("input", ({ target }) => {
-  const { key, key_hash } = form.elements;
-  if (target === key) key_hash.value = "";
-  if (target === key_hash) key.value = "";
-  key.required = !key_hash.value;
+  if (target === keyInput) hashInput.value = "";
+  if (target === hashInput) keyInput.value = "";
+  keyInput.required = !hashInput.value;
 });
 
 form.addEventListener("submit", (event) => {
   event.preventDefault();
-  const policy = form.elements.policy.value.trim();
+  const policy = policyInput.value.trim();
   // A key may begin or end with a space.
-  const key = form.elements.key.value;
+  const key = keyInput.value;
   if (looksLikeHash(key.trim())) {
     select(null);
     update(result, errorMessage("This looks like the hash of a key. Enter it in the field “Or its hash”."));
     return;
   }
-  navigate(privateUrl("lookup", { policy, key, key_hash: form.elements.key_hash.value.trim() }));
+  navigate(privateUrl("lookup", { policy, key, key_hash: hashInput.value.trim() }));
 });
 
 byId("copy-link").addEventListener("click", async () => {
@@ -225,7 +227,7 @@ byId("copy-link").addEventListener("click", async () => {
   update(byId("copy-result"), isCopied ? "Link copied." : "Copy the link from the address bar.");
 });
 
-settings.addEventListener("click", ({ target: { dataset } }) => {
+onClick(settings, (dataset) => {
   if (!dataset.action) return;
   const isStale = keyGuard.watch();
   say(null);

@@ -2,7 +2,7 @@
 
 import { confirmAction, removeLayer } from "./actions.js";
 import { canView, listedKey } from "./api.js";
-import { byId, html, sentence, update } from "./dom.js";
+import { byId, html, onClick, sentence, update } from "./dom.js";
 import { escapeKey } from "./format.js";
 import { LAYERS, describeExpiry, describeNote, describeSettings } from "./layers.js";
 import { Listing } from "./listing.js";
@@ -62,7 +62,7 @@ function row(override) {
 
 navigateOnSubmit(form, "overrides");
 
-card.addEventListener("click", ({ target: { dataset } }) => {
+onClick(card, (dataset) => {
   if (!dataset.remove) return;
   const override = listing.find((entry) => idOf(entry) === dataset.remove);
   update(byId("override-message"));

@@ -2,7 +2,7 @@
 
 import { policyPath, request, StaleGuard } from "./api.js";
 import { openDeniedKeys, refreshDeniedKeys } from "./denied-keys.js";
-import { byId, html, sentence, update } from "./dom.js";
+import { byId, html, inputOf, sentence, update } from "./dom.js";
 import { openHistory, refreshHistory, setHistoryRole } from "./policy-history.js";
 import { navigateOnSubmit, pageUrl } from "./router.js";
 import { checksChart, withTimes } from "./traffic.js";
@@ -31,7 +31,7 @@ export const policyPage = {
   open({ policy }, policies) {
     guard.invalidate();
     current = policy ?? policies[0]?.name;
-    form.elements.policy.value = current ?? "";
+    inputOf(form, "policy").value = current ?? "";
     figure.hidden = true;
     update(byId("policy-summary"), placeholder(current ? "Loading…" : "Enter the name of a policy."));
     update(byId("trial-advice"));

@@ -21,8 +21,8 @@ export function withQuery(path, params) {
 
 /** Final punctuation is escaped, because chat programs leave it out of a link, which changes the key. */
 export function pageUrl(page, params = {}) {
-  const escape = (character) => `%${character.charCodeAt(0).toString(16).toUpperCase()}`;
-  return withQuery(`#${page}`, params).replace(/[.*_+-]$/, (last) => escape(last === "+" ? " " : last));
+  const percentEncode = (character) => `%${character.charCodeAt(0).toString(16).toUpperCase()}`;
+  return withQuery(`#${page}`, params).replace(/[.*_+-]$/, (last) => percentEncode(last === "+" ? " " : last));
 }
 
 /** Like `pageUrl`, but the parameters stay in this tab's memory, and the URL has only a random id. */
@@ -45,7 +45,7 @@ export function navigate(url) {
 export function navigateOnSubmit(form, page) {
   form.addEventListener("submit", (event) => {
     event.preventDefault();
-    const fields = [...new FormData(form)].map(([name, value]) => [name, value.trim()]);
+    const fields = [...new FormData(form)].map(([name, value]) => [name, String(value).trim()]);
     navigate(pageUrl(page, Object.fromEntries(fields)));
   });
   form.addEventListener("change", ({ target }) => {

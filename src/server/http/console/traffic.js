@@ -81,7 +81,7 @@ function showNumbers(now) {
       html("dd", { class: "value" }, value),
       html("dd", { class: "caption" }, detail),
     );
-  const outcome = ({ field, label, isProblem }) =>
+  const outcome = ({ field, label, isProblem = false }) =>
     tile(
       field,
       label,
@@ -98,7 +98,7 @@ function showNumbers(now) {
 }
 
 function policyRow(policy) {
-  const cell = ({ field, isProblem }) => {
+  const cell = ({ field, isProblem = false }) => {
     const emphasis = policy[field] === 0 ? "muted" : isProblem ? "alarming" : "";
     return html("td", { class: `number ${emphasis}` }, format.rate(policy[field]));
   };
