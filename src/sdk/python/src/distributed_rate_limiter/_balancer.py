@@ -10,7 +10,7 @@ from time import monotonic
 
 from ._batch import Attempt
 from ._distance import FIRST_MEASUREMENT_DELAY, measure_distances, nearest
-from ._http import AttemptFailed, Endpoint, Request
+from ._http import AttemptFailed, Blame, Endpoint, Request
 from ._operation import Reply
 from ._sync_transport import SyncTransport
 
@@ -112,9 +112,9 @@ class Balancer:
     ) -> None:
         """Counts a failed attempt, unless the endpoint has responded to another one since."""
         with self._lock:
-            if failure.recorded or sent_at < self._responded_at[endpoint]:
+            if failure.blame is not Blame.NODE or sent_at < self._responded_at[endpoint]:
                 return
-            failure.recorded = True
+            failure.blame = Blame.NOBODY  # The calls of a batch share it, and it counts once.
             now = monotonic()
             failed_at = self._failed_at[endpoint]
             if sent_at < failed_at and now - failed_at < SAME_FAILURE_WINDOW and not is_probe:

@@ -15,7 +15,7 @@ from ._errors import (
     UnavailableError,
     UnknownReservationError,
 )
-from ._http import AttemptFailed, Endpoint, Response
+from ._http import AttemptFailed, Blame, Endpoint, Response
 from ._operation import Reply, T
 from ._types import (
     AtomicDecision,
@@ -123,7 +123,7 @@ def interpret(endpoint: Endpoint, reply: Reply, parse: Callable[[Response], T]) 
         if reply.out_of_files:
             message = f"cannot connect to {endpoint.url}: {reply}; raise the limit on open files"
             raise UnavailableError(message, "too-many-open-files")
-        if reply.shed:
+        if reply.blame is Blame.CLIENT_OVERLOAD:
             message = f"all connections to {endpoint.url} stayed busy; make fewer calls at once"
             raise UnavailableError(message, "client-overloaded", reply.sent)
         code = "deadline-exceeded" if reply.timed_out else "unreachable"

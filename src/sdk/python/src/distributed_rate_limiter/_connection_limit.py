@@ -6,7 +6,7 @@ from math import inf
 from time import monotonic
 
 from ._batch import MAX_CALLS_IN_FLIGHT, Attempt
-from ._http import AttemptFailed, Endpoint, Response
+from ._http import AttemptFailed, Blame, Endpoint, Response
 from ._operation import Operation, Turn
 from ._turn_queue import Sleeper, TurnQueue
 
@@ -14,14 +14,23 @@ MAX_CONNECTIONS = 2 * MAX_CALLS_IN_FLIGHT
 """How many are in use by calls other than waiters, and how many are kept when idle."""
 MAX_CONNECTING_WAITERS = 16
 """Opening a thousand connections at once would stall an event loop."""
+QUEUE_SHARE = 0.5
+"""The share of its timeout for which an attempt waits for a connection."""
+MIN_RESPONSE_SHARE = 0.25
+"""The share that must be left to send it. With less, a flood would look like an outage."""
 
 
 class _Limit:
+    """The queue for an endpoint's connections, and when an attempt from it last succeeded."""
+
     def __init__(self, size: int) -> None:
         # Reentrant, because the garbage collector may end a call whose event loop was closed.
         self.lock = threading.RLock()
         self.queue = TurnQueue(size)
         self.succeeded_at = -inf
+
+    def has_served_since(self, time: float) -> bool:
+        return self.succeeded_at >= time
 
 
 class ConnectionLimits:
@@ -45,42 +54,53 @@ class Slot(Sleeper):
     def __init__(self, limit: _Limit, attempt: Attempt) -> None:
         self._limit = limit
         self._attempt = attempt
-        self._queued_at = inf
+        self._queued_at: float | None = None
         self._is_waiter = attempt.request.wait_until is not None
+        self._is_sheddable = not (attempt.request.urgent or self._is_waiter)
 
     def acquire(self) -> Operation[None]:
-        """Waits for at most half of the attempt's time, and then raises `AttemptFailed`.
-
-        An attempt that was sent with no time left would make a flood look like an outage. Urgent
-        requests and waiters get their time afresh for as long as those ahead of them succeed.
-        """
+        """Waits until the attempt may use a connection, or raises `AttemptFailed`."""
         limit = self._limit
-        attempt = self._attempt
-        is_poll = self._is_waiter and not attempt.request.wait_left()
+        request = self._attempt.request
+        is_wait_over = self._is_waiter and not request.wait_left()
         with limit.lock:
-            limit.queue.join(self, urgent=attempt.request.urgent or is_poll)
+            limit.queue.join(self, urgent=request.urgent or is_wait_over)
             if limit.queue.has_turn(self):
                 return
-            self.turn = Turn(attempt.deadline)
+            self.turn = Turn(self._attempt.deadline)
+        yield from self._wait_for(self.turn)
 
+    def _wait_for(self, turn: Turn) -> Operation[None]:
+        """With a timeout of 4 s, an attempt waits for up to 2 s, and is sent if over 1 s is left.
+
+        If it cannot be sent, what happens depends on how the attempts ahead of it have fared:
+
+            Ahead of it       Sheddable attempt           Urgent request or waiter
+            some succeeded    fails as client overload    starts its 4 s again
+            none succeeded    fails as an outage          fails as an outage
+        """
+        attempt = self._attempt
         self._queued_at = monotonic()
         timeout = attempt.deadline - self._queued_at
         while True:
-            since = monotonic()
-            self.turn.deadline = since + timeout / 2
-            yield self.turn
-            is_serving = limit.succeeded_at >= since
-            may_stay = is_serving and (attempt.request.urgent or self._is_waiter)
-            if may_stay:
-                attempt.deadline = monotonic() + timeout
+            waiting_since = monotonic()
+            turn.deadline = waiting_since + timeout * QUEUE_SHARE
+            yield turn
+
+            is_serving = self._limit.has_served_since(waiting_since)
+            has_turn = self._limit.queue.has_turn(self)
             # A busy process may resume the attempt long after its turn has come.
-            has_time = attempt.deadline - monotonic() > timeout / 4
-            if limit.queue.has_turn(self) and (may_stay or has_time):
+            has_time = attempt.deadline - monotonic() > timeout * MIN_RESPONSE_SHARE
+            if is_serving and not self._is_sheddable:
+                attempt.deadline = monotonic() + timeout
+                if has_turn:
+                    return
+            elif has_turn and has_time:
                 return
-            if not may_stay:
+            else:
                 failure = AttemptFailed(TimeoutError("all connections are busy"), sent=False)
-                failure.recorded = True
-                failure.shed = is_serving
+                # In an outage, the circuit breaker hears from the attempts that were sent.
+                failure.blame = Blame.CLIENT_OVERLOAD if is_serving else Blame.NOBODY
                 raise failure
 
     def record_connection(self) -> None:
@@ -96,10 +116,10 @@ class Slot(Sleeper):
         """A timeout is no outage if the queue took part of the time, while the node was serving."""
         if not isinstance(failure, AttemptFailed) or not failure.timed_out:
             return
-        keeps_its_time = self._attempt.request.urgent or self._is_waiter
-        if not keeps_its_time and self._limit.succeeded_at >= self._queued_at:
-            failure.recorded = True
-            failure.shed = True
+        if self._queued_at is None or not self._is_sheddable:
+            return
+        if self._limit.has_served_since(self._queued_at):
+            failure.blame = Blame.CLIENT_OVERLOAD
 
     def release(self) -> None:
         with self._limit.lock:

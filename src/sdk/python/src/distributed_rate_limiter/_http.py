@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from time import monotonic
 from typing import Any
 from urllib.parse import urlsplit
@@ -27,6 +28,17 @@ MAX_WAIT = 86_400.0
 JSON = "Content-Type: application/json\r\n"
 
 
+class Blame(Enum):
+    """Whom a failed attempt is held against."""
+
+    NODE = auto()
+    """The circuit breaker counts it."""
+    CLIENT_OVERLOAD = auto()
+    """It lost its time in the client's queue while the node was serving, so it never fails open."""
+    NOBODY = auto()
+    """It says nothing new about the node, so the circuit breaker ignores it."""
+
+
 class AttemptFailed(Exception):
     """A request got no response from a node. If it was `sent`, the node may have executed it."""
 
@@ -40,14 +52,8 @@ class AttemptFailed(Exception):
         self.out_of_files = getattr(cause, "errno", None) in (errno.EMFILE, errno.ENFILE)
         self.timed_out = isinstance(cause, TimeoutError)
         self.retry_after = retry_after
-        self.shed = False
-        """Whether it ran out of time in the client's queue, while the node decided other calls."""
-        self.recorded = isinstance(cause, InterruptedError) or self.out_of_files
-        """Whether the circuit breaker is done with it.
-
-        The calls of a batch share one failure. An interrupted caller, or a lack of file
-        descriptors, is no fault of the node.
-        """
+        is_local = isinstance(cause, InterruptedError) or self.out_of_files
+        self.blame = Blame.NOBODY if is_local else Blame.NODE
 
 
 @dataclass(slots=True)

@@ -14,6 +14,7 @@ from ._errors import ProtocolError
 from ._http import (
     READ_SIZE,
     AttemptFailed,
+    Blame,
     Endpoint,
     Response,
     ResponseParser,
@@ -192,7 +193,7 @@ def _follow(attempt: Attempt, mailbox: _Mailbox) -> Reply:
     if mailbox.reply is not None:
         return mailbox.reply
     timeout = AttemptFailed(TimeoutError(), sent=True)
-    timeout.recorded = True  # The leader records the fate of the batch.
+    timeout.blame = Blame.NOBODY  # The leader records the fate of the batch.
     return timeout
 
 
