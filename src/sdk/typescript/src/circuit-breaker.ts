@@ -22,39 +22,60 @@ export type Health = "up" | "down" | "unknown";
 /** Never rejects. */
 type Probe = (timeoutMs: number) => Promise<Health>;
 
+type State = "closed" | "suspect" | "open" | "down";
+
+/** An endpoint's failures since its last response. */
+class Failures {
+  /** Of calls and probes together. */
+  count = 0;
+  ofProbes = 0;
+  lastAt = 0;
+}
+
 /**
- * Opens when several calls in a row have failed to reach an endpoint, and then probes the endpoint
- * in the background until it responds.
+ * Keeps calls away from an endpoint that does not respond, and probes it in the background.
+ *
+ * | State           | Event                             | Next state | Effect                     |
+ * |-----------------|-----------------------------------|------------|----------------------------|
+ * | closed          | `suspect()`                       | suspect    | Probes start; calls go on. |
+ * | closed, suspect | three calls or probes have failed | open       | Only probes are sent.      |
+ * | open            | three probes have failed          | down       | Waiters leave too.         |
+ * | open, down      | `MAX_FAILURE_AGE_MS` passes       | suspect    | One failure reopens it.    |
+ * | any             | a response                        | closed     | Failures are forgotten.    |
  *
  * Timers end with their request on workerd, and stand still while a serverless function is frozen.
- * So the state is only a count and times, and a call starts the probe if no timer has.
+ * So the state is computed from counts and times, and a call starts the probe if no timer has.
  */
 export class CircuitBreaker {
   readonly #probe: Probe;
-  #failures = 0;
-  #failedProbes = 0;
-  #closedAt = 0;
-  #failedAt = 0;
-  #openUntil = 0;
-  /** Is set while the endpoint is being probed. */
-  #probeDueAt: number | undefined;
-  #timer: Timer | undefined;
+  #respondedAt = 0;
+  #failures = new Failures();
+  /** Is set in every state but `closed`. */
+  #nextProbe: { dueAt: number; timer?: Timer } | undefined;
 
   constructor(probe: Probe) {
     this.#probe = probe;
   }
 
+  #state(): State {
+    if (!this.#nextProbe) return "closed";
+    const { count, ofProbes, lastAt } = this.#failures;
+    const isOutdated = performance.now() >= lastAt + MAX_FAILURE_AGE_MS;
+    if (count < FAILURES_TO_OPEN || isOutdated) return "suspect";
+    return ofProbes < FAILURES_TO_OPEN ? "open" : "down";
+  }
+
   /** Returns whether a call should use the endpoint, and starts a probe if one is due. */
   admits(): boolean {
-    if (this.#probeDueAt === undefined) return true;
-    const now = performance.now();
-    if (now >= this.#probeDueAt) waitUntil(this.#runProbe());
-    return now >= this.#openUntil;
+    this.#probeIfDue();
+    const state = this.#state();
+    return state === "closed" || state === "suspect";
   }
 
   /** Whether waiters should leave. Only probes count, since calls may have short timeouts. */
   isDown(): boolean {
-    return !this.admits() && this.#failedProbes >= FAILURES_TO_OPEN;
+    this.#probeIfDue();
+    return this.#state() === "down";
   }
 
   /**
@@ -63,7 +84,7 @@ export class CircuitBreaker {
    */
   watch(hangUp: () => void): () => void {
     const look = () => {
-      if (performance.now() - this.#closedAt >= MAX_SILENCE_MS) this.suspect();
+      if (performance.now() - this.#respondedAt >= MAX_SILENCE_MS) this.suspect();
       if (this.isDown()) hangUp();
       else timer = setTimeout(look, WATCH_INTERVAL_MS);
     };
@@ -76,49 +97,50 @@ export class CircuitBreaker {
    * has just failed with it.
    */
   recordFailure(sentAt: number, failedAt = performance.now()): void {
-    const isSameFailure =
-      sentAt < this.#failedAt && failedAt - this.#failedAt < SAME_FAILURE_WINDOW_MS;
-    if (sentAt < this.#closedAt || isSameFailure) return;
-    this.#failedAt = failedAt;
-    this.#failures++;
-    if (this.#failures < FAILURES_TO_OPEN) return;
-    this.#openUntil = failedAt + MAX_FAILURE_AGE_MS;
-    this.suspect();
+    const { lastAt } = this.#failures;
+    const isSameFailure = sentAt < lastAt && failedAt - lastAt < SAME_FAILURE_WINDOW_MS;
+    if (sentAt < this.#respondedAt || isSameFailure) return;
+    this.#failures.lastAt = failedAt;
+    this.#failures.count++;
+    if (this.#failures.count >= FAILURES_TO_OPEN) this.suspect();
   }
 
   /** Starts probing after a pause, unless the endpoint responds until then. */
   suspect(): void {
-    if (this.#probeDueAt === undefined) this.#scheduleProbe();
+    if (this.#state() === "closed") this.#scheduleProbe();
   }
 
   close(): void {
-    this.#failures = 0;
-    this.#failedProbes = 0;
-    this.#openUntil = 0;
-    this.#probeDueAt = undefined;
-    this.#closedAt = performance.now();
-    clearTimeout(this.#timer);
+    clearTimeout(this.#nextProbe?.timer);
+    this.#nextProbe = undefined;
+    this.#failures = new Failures();
+    this.#respondedAt = performance.now();
   }
 
   #scheduleProbe(): void {
-    this.#probeDueAt = performance.now() + PROBE_PAUSE_MS;
+    clearTimeout(this.#nextProbe?.timer);
+    const dueAt = performance.now() + PROBE_PAUSE_MS;
+    this.#nextProbe = { dueAt };
     if (IS_REQUEST_SCOPED) return;
-    clearTimeout(this.#timer);
-    this.#timer = backgroundTimer(this.#probeDueAt, () => void this.#runProbe());
+    this.#nextProbe.timer = backgroundTimer(dueAt, () => void this.#runProbe());
+  }
+
+  #probeIfDue(): void {
+    if (this.#nextProbe && performance.now() >= this.#nextProbe.dueAt) waitUntil(this.#runProbe());
   }
 
   async #runProbe(): Promise<void> {
-    clearTimeout(this.#timer);
+    clearTimeout(this.#nextProbe?.timer);
     const sentAt = performance.now();
     const deadline = sentAt + PROBE_TIMEOUT_MS;
     // If the runtime drops this probe, another one becomes due.
-    this.#probeDueAt = deadline + PROBE_PAUSE_MS;
+    this.#nextProbe = { dueAt: deadline + PROBE_PAUSE_MS };
 
     const health = await this.#probe(PROBE_TIMEOUT_MS);
     if (health === "up") this.close();
-    if (this.#probeDueAt === undefined) return;
-    if (health === "down" && sentAt >= this.#closedAt) {
-      this.#failedProbes++;
+    if (this.#state() === "closed") return;
+    if (health === "down" && sentAt >= this.#respondedAt) {
+      this.#failures.ofProbes++;
       // A probe that was frozen in flight fails long after its deadline, which is no news.
       this.recordFailure(sentAt, Math.min(performance.now(), deadline));
     }
