@@ -3,7 +3,7 @@
 import { canView, request, token } from "./console/api.js";
 import { setDeniedKeysRole, showMostDeniedKeys } from "./console/denied-keys.js";
 import { closeDialog, openDialog } from "./console/dialog.js";
-import { byId, html, sentence, svg, update } from "./console/dom.js";
+import { byId, html, onClick, sentence, svg, update } from "./console/dom.js";
 import * as format from "./console/format.js";
 import { lookupPage } from "./console/lookup.js";
 import { showNodes } from "./console/nodes.js";
@@ -66,8 +66,12 @@ function currentPageName() {
 
 function openPage() {
   const name = currentPageName();
-  for (const page of document.querySelectorAll("[data-page]")) page.hidden = page.dataset.page !== name;
-  for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.hash === `#${name}` ? "page" : null;
+  /** @type {NodeListOf<HTMLElement>} */
+  const pages = document.querySelectorAll("[data-page]");
+  /** @type {NodeListOf<HTMLAnchorElement>} */
+  const links = document.querySelectorAll("nav a");
+  for (const page of pages) page.hidden = page.dataset.page !== name;
+  for (const link of links) link.ariaCurrent = link.hash === `#${name}` ? "page" : null;
   if (policies) PAGES[name].open?.(currentRoute().params, policies);
 }
 
@@ -105,8 +109,9 @@ function showFreshness(data) {
 async function refreshCluster() {
   if (isLocked && !token.get()) return;
   const bearer = token.get();
+  const isStale = token.guard.watch();
   const response = await request("v1/cluster", { bearer });
-  if (bearer !== token.get()) return;
+  if (isStale()) return;
   isLocked = response.status === 401;
   if (response.ok) {
     const cluster = response.body;
@@ -146,13 +151,14 @@ async function refreshCluster() {
 async function refreshSession() {
   const bearer = token.get();
   if (!bearer || role === "probe") return;
+  const isStale = token.guard.watch();
   const response = await request("v1/token", { bearer });
-  if (bearer !== token.get()) return;
+  if (isStale()) return;
   if (response.status === 401 || response.code === "no-token") return signOut();
   if (response.ok && response.body.role !== role) setRole(response.body.role);
   if (!canView(role)) return;
   const hotKeys = await request("v1/hot-keys", { bearer });
-  if (bearer === token.get()) showMostDeniedKeys(hotKeys);
+  if (!isStale()) showMostDeniedKeys(hotKeys);
 }
 
 function setRole(value) {
@@ -181,9 +187,10 @@ function signIn() {
       if (response.status === 401) return "This token is not valid.";
       if (!response.ok) return response.message;
       token.set(bearer);
+      const isStale = token.guard.watch();
       // The pages take their defaults from the policies, of which this token may have only some.
       await refreshCluster();
-      if (bearer === token.get()) setRole(response.body.role);
+      if (!isStale()) setRole(response.body.role);
       refreshSession();
       return null;
     },
@@ -208,7 +215,7 @@ async function poll(refresh) {
 
 byId("session").addEventListener("click", () => (token.get() ? signOut() : signIn()));
 
-document.addEventListener("click", ({ target: { dataset } }) => {
+onClick(document, (dataset) => {
   if (dataset.signIn) signIn();
 });
 

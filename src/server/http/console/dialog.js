@@ -1,9 +1,11 @@
 // The modal dialog, for signing in and for confirming an action.
 
+import { StaleGuard } from "./api.js";
 import { byId, sentence } from "./dom.js";
 
-const dialog = byId("dialog");
+const dialog = /** @type {HTMLDialogElement} */ (byId("dialog"));
 const form = dialog.querySelector("form");
+const guard = new StaleGuard();
 
 /** The open dialog's `submit`, or `null` while it is running. */
 let onSubmit = null;
@@ -17,10 +19,11 @@ let container = null;
  * `submit` receives the entered values. It resolves to an error message, which keeps the dialog
  * open, or to nothing.
  */
-export function openDialog({ title, text, fields = [], choices = {}, values = {}, button, isDestructive, submit }) {
+export function openDialog({ title, text, fields = [], choices = {}, values = {}, button, isDestructive = false, submit }) {
+  const templates = /** @type {HTMLTemplateElement[]} */ (fields.map(byId));
   byId("dialog-title").textContent = title;
   byId("dialog-text").replaceChildren(...text);
-  byId("dialog-fields").replaceChildren(...fields.map((id) => byId(id).content.cloneNode(true)));
+  byId("dialog-fields").replaceChildren(...templates.map(({ content }) => content.cloneNode(true)));
   byId("dialog-error").replaceChildren();
   byId("dialog-submit").textContent = button;
   byId("dialog-submit").className = isDestructive ? "primary danger" : "primary";
@@ -28,6 +31,7 @@ export function openDialog({ title, text, fields = [], choices = {}, values = {}
     form.elements[name].prepend(...list.map(({ value, label }) => new Option(label, value)));
   }
   for (const [name, value] of Object.entries(values)) form.elements[name].value = value ?? "";
+  guard.invalidate();
   onSubmit = submit;
   container = document.activeElement.closest("[tabindex]");
   dialog.showModal();
@@ -47,10 +51,11 @@ form.addEventListener("submit", async (event) => {
   if (!submit) return;
   onSubmit = null;
   form.ariaBusy = "true";
+  const isStale = guard.watch();
   const error = await submit(Object.fromEntries(new FormData(form)));
   form.ariaBusy = null;
   // The user may have moved on to another dialog.
-  if (onSubmit || !dialog.open) return;
+  if (isStale() || !dialog.open) return;
   onSubmit = submit;
   if (error) byId("dialog-error").replaceChildren(...sentence(error));
   else closeDialog();

@@ -1,9 +1,9 @@
 // The page of one key: its usage, its recent denials, its layers, and the admin actions on it.
 
 import { RESET, confirmAction, removeLayer, setLayer } from "./actions.js";
-import { canView, literalKeyPath, looksLikeHash, policyPath, request } from "./api.js";
+import { canView, literalKeyPath, looksLikeHash, policyPath, request, StaleGuard } from "./api.js";
 import { openDenials, refreshDenials } from "./denials.js";
-import { byId, copyText, html, sentence, update } from "./dom.js";
+import { byId, copyText, html, inputOf, onClick, sentence, update } from "./dom.js";
 import * as format from "./format.js";
 import { clearSearch, searchPolicies } from "./key-search.js";
 import { LAYERS, describeExpiry, describeNote, describeSettings } from "./layers.js";
@@ -11,7 +11,10 @@ import { meter } from "./meter.js";
 import { navigate, pageUrl, privateUrl } from "./router.js";
 import { SHADOW_MODE, accessNotice, errorMessage, keyHeading, placeholder, policyLink, tag } from "./widgets.js";
 
-const form = byId("lookup-form");
+const form = /** @type {HTMLFormElement} */ (byId("lookup-form"));
+const policyInput = inputOf(form, "policy");
+const keyInput = inputOf(form, "key");
+const hashInput = inputOf(form, "key_hash");
 const result = byId("key");
 const settings = byId("key-settings");
 
@@ -23,8 +26,9 @@ let showsDetails = false;
  * `layers`, top first, and the `policyDetail` with the tiers.
  */
 let current = null;
-/** Numbers the loads, so that a slow response cannot replace a newer one. */
-let lastLoad = 0;
+const keyGuard = new StaleGuard();
+/** Each load also invalidates this one, so that a slow poll cannot hide the effect of an action. */
+const loadGuard = new StaleGuard();
 
 export const lookupPage = { setRole, open, refresh };
 
@@ -36,17 +40,17 @@ function setRole(role) {
   update(byId("lookup-locked"), form.hidden && accessNotice(role, "a key's usage"));
   form.reset();
   // A client may not read denials, and so cannot search all policies for them.
-  form.elements.policy.required = !showsDetails;
-  form.elements.policy.placeholder = showsDetails ? "Any" : "";
+  policyInput.required = !showsDetails;
+  policyInput.placeholder = showsDetails ? "Any" : "";
   select(null);
 }
 
 async function open({ policy = "", key = "", key_hash = "" }, policies) {
   if (form.hidden) return;
-  form.elements.policy.value = policy;
-  form.elements.key.value = key;
-  form.elements.key_hash.value = key_hash;
-  form.elements.key.required = !key_hash;
+  policyInput.value = policy;
+  keyInput.value = key;
+  hashInput.value = key_hash;
+  keyInput.required = !key_hash;
   const name = key_hash ? { key_hash } : key && { key };
   select(policy && name ? { policy, ...name } : null);
   if (showsDetails && name && !policy) return searchPolicies(name, policies);
@@ -58,7 +62,8 @@ async function open({ policy = "", key = "", key_hash = "" }, policies) {
 /** Removes everything about the previous key. `target` may be `null`. */
 function select(target) {
   current = target;
-  lastLoad += 1;
+  keyGuard.invalidate();
+  loadGuard.invalidate();
   update(result, target && [keyHeading(target), html("p", { class: "muted" }, "Loading…")]);
   update(settings, target && placeholder("Loading…"));
   clearSearch();
@@ -84,14 +89,15 @@ async function loadDenialsAndLink() {
 
 async function load() {
   const target = current;
-  const thisLoad = ++lastLoad;
+  loadGuard.invalidate();
+  const isStale = loadGuard.watch();
   const readableLayers = showsDetails ? Object.keys(LAYERS) : [];
   const [usage, policy, ...layers] = await Promise.all([
     request(literalKeyPath("keys", target)),
     request(policyPath(target.policy)),
     ...readableLayers.map((layer) => request(literalKeyPath("overrides", target, layer))),
   ]);
-  if (thisLoad !== lastLoad) return;
+  if (isStale()) return;
 
   target.isRefused = usage.isRefused;
   if (target.isRefused) byId("key-details").hidden = true;
@@ -195,23 +201,22 @@ function chooseAction({ action, layer }) {
 
 // A key is named either by its text or by its hash.
 form.addEventListener("input", ({ target }) => {
-  const { key, key_hash } = form.elements;
-  if (target === key) key_hash.value = "";
-  if (target === key_hash) key.value = "";
-  key.required = !key_hash.value;
+  if (target === keyInput) hashInput.value = "";
+  if (target === hashInput) keyInput.value = "";
+  keyInput.required = !hashInput.value;
 });
 
 form.addEventListener("submit", (event) => {
   event.preventDefault();
-  const policy = form.elements.policy.value.trim();
+  const policy = policyInput.value.trim();
   // A key may begin or end with a space.
-  const key = form.elements.key.value;
+  const key = keyInput.value;
   if (looksLikeHash(key.trim())) {
     select(null);
     update(result, errorMessage("This looks like the hash of a key. Enter it in the field “Or its hash”."));
     return;
   }
-  navigate(privateUrl("lookup", { policy, key, key_hash: form.elements.key_hash.value.trim() }));
+  navigate(privateUrl("lookup", { policy, key, key_hash: hashInput.value.trim() }));
 });
 
 byId("copy-link").addEventListener("click", async () => {
@@ -222,12 +227,12 @@ byId("copy-link").addEventListener("click", async () => {
   update(byId("copy-result"), isCopied ? "Link copied." : "Copy the link from the address bar.");
 });
 
-settings.addEventListener("click", ({ target: { dataset } }) => {
+onClick(settings, (dataset) => {
   if (!dataset.action) return;
-  const target = current;
+  const isStale = keyGuard.watch();
   say(null);
-  confirmAction(target, chooseAction(dataset), async (message) => {
-    if (target === current) await load();
-    if (target === current) say(sentence(message));
+  confirmAction(current, chooseAction(dataset), async (message) => {
+    if (!isStale()) await load();
+    if (!isStale()) say(sentence(message));
   });
 });

@@ -1,8 +1,8 @@
 // The page of one policy: its limits, its traffic, the keys that it denies, and its history.
 
-import { policyPath, request } from "./api.js";
+import { policyPath, request, StaleGuard } from "./api.js";
 import { openDeniedKeys, refreshDeniedKeys } from "./denied-keys.js";
-import { byId, html, sentence, update } from "./dom.js";
+import { byId, html, inputOf, sentence, update } from "./dom.js";
 import { openHistory, refreshHistory, setHistoryRole } from "./policy-history.js";
 import { navigateOnSubmit, pageUrl } from "./router.js";
 import { checksChart, withTimes } from "./traffic.js";
@@ -23,13 +23,15 @@ const chart = checksChart(figure, [WOULD_BE_DENIALS]);
 
 /** The name of the policy that is shown. */
 let current;
+const guard = new StaleGuard();
 
 export const policyPage = {
   setRole: setHistoryRole,
 
   open({ policy }, policies) {
+    guard.invalidate();
     current = policy ?? policies[0]?.name;
-    form.elements.policy.value = current ?? "";
+    inputOf(form, "policy").value = current ?? "";
     figure.hidden = true;
     update(byId("policy-summary"), placeholder(current ? "Loading…" : "Enter the name of a policy."));
     update(byId("trial-advice"));
@@ -47,8 +49,9 @@ export const policyPage = {
 };
 
 async function refreshTraffic(policy) {
+  const isStale = guard.watch();
   const response = await request(policyPath(policy));
-  if (policy !== current) return;
+  if (isStale()) return;
   figure.hidden = !response.ok;
   if (!response.ok) return update(byId("policy-summary"), errorMessage(response.message));
 
