@@ -116,7 +116,7 @@ impl VersionEntry {
         }
     }
 
-    /// The node whose file has had this version as a change, if any.
+    /// The node whose policy file has created this version, or was later changed to match it.
     pub(super) fn file(&self) -> Option<NodeId> {
         self.author.file().or(self.repeated_by_file)
     }

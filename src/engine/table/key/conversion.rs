@@ -129,8 +129,9 @@ fn last_unrefundable(
     }
 
     // Put the marker one millisecond back, so that the check that has caused the change stays
-    // refundable. Tags tell it from earlier grants, but reservations have none, and a marker spares
-    // those from its own millisecond on. So if any is that recent, put the marker at `now`.
+    // refundable. A plain grant's tag shows whether it has preceded the change. A reservation has
+    // no tag, and a marker voids only the reservations that are strictly older than itself. So if a
+    // reservation is that recent, put the marker at `now`.
     let just_before = key.now.minus_ms(1);
     let reservations = key.stripe.reservations(key.query.id);
     match reservations.reserved_since(just_before) {

@@ -8,7 +8,7 @@ use crate::table::stripe::record_map::RecordIndex;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
     Counting,
-    /// It must not store the name of a key without usage, which a reset has just erased.
+    /// For example, a peek. It must not bring back a name that a reset has erased.
     NotCounting,
 }
 
@@ -30,6 +30,7 @@ pub(super) fn update_name(key: &mut LockedKey<'_>, index: RecordIndex, access: A
     let state = key.state(index);
     let needs_name = state.has_layers()
         || (policy.store_keys && (access == Access::Counting || key.has_usage(index)));
+    // A stored name must also have the right form: a hash if the key is secret, and else its text.
     let is_current = match state.name() {
         None => !needs_name,
         Some(name) if name.is_hash() => needs_name && key.query.name.hash.is_some(),

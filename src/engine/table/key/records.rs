@@ -4,6 +4,8 @@
 //!   for an override or a usage that is set. Then [`insert`] gives it an empty record.
 //! - An existing record may date from other limits, such as those of the key's previous tier.
 //!   [`refresh`] brings it up to date.
+//!
+//! Both also enter the key in the trial of its policy's [`shadow`] limits, if there is one.
 
 use ratelimit_algorithm::reservation::Reservations;
 use ratelimit_algorithm::{Dating, KeyState};

@@ -37,7 +37,7 @@ class Failures {
  *
  * | State           | Event                             | Next state | Effect                     |
  * |-----------------|-----------------------------------|------------|----------------------------|
- * | closed          | `suspect()`                       | suspect    | Probes start; calls go on. |
+ * | closed          | `startProbing()`                  | suspect    | Probes start; calls go on. |
  * | closed, suspect | three calls or probes have failed | open       | Only probes are sent.      |
  * | open            | three probes have failed          | down       | Waiters leave too.         |
  * | open, down      | `MAX_FAILURE_AGE_MS` passes       | suspect    | One failure reopens it.    |
@@ -84,7 +84,7 @@ export class CircuitBreaker {
    */
   watch(hangUp: () => void): () => void {
     const look = () => {
-      if (performance.now() - this.#respondedAt >= MAX_SILENCE_MS) this.suspect();
+      if (performance.now() - this.#respondedAt >= MAX_SILENCE_MS) this.startProbing();
       if (this.isDown()) hangUp();
       else timer = setTimeout(look, WATCH_INTERVAL_MS);
     };
@@ -102,11 +102,11 @@ export class CircuitBreaker {
     if (sentAt < this.#respondedAt || isSameFailure) return;
     this.#failures.lastAt = failedAt;
     this.#failures.count++;
-    if (this.#failures.count >= FAILURES_TO_OPEN) this.suspect();
+    if (this.#failures.count >= FAILURES_TO_OPEN) this.startProbing();
   }
 
-  /** Starts probing after a pause, unless the endpoint responds until then. */
-  suspect(): void {
+  /** Starts probing after a pause, unless the endpoint responds before then. */
+  startProbing(): void {
     if (this.#state() === "closed") this.#scheduleProbe();
   }
 

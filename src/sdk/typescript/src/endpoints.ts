@@ -129,7 +129,7 @@ export class Endpoints {
         return operation.decode(response, url);
       } catch (error) {
         // If callers always give up before the timeout, only probes can tell that a node hangs.
-        if (signal?.aborted && !this.#isClosed) endpoint.breaker.suspect();
+        if (signal?.aborted && !this.#isClosed) endpoint.breaker.startProbing();
         signal?.throwIfAborted();
         this.#noteFailure(endpoint, sentAt, error, attempts);
         if (!isRetryable(error)) throw error;
@@ -222,7 +222,7 @@ export class Endpoints {
       endpoint.breaker.close();
     } else if (error.wasSent && attempts.waitMs !== undefined) {
       // Proxies cut long requests to healthy nodes too, so only probes can tell.
-      endpoint.breaker.suspect();
+      endpoint.breaker.startProbing();
     } else if (!error.failsClosed && !attempts.hasTried(endpoint.url)) {
       this.#lastFailure = error;
       endpoint.breaker.recordFailure(sentAt);

@@ -122,7 +122,7 @@ async fn decide_together(
 ) -> Vec<Decided> {
     let dispatcher = &request.api.dispatcher;
     let backend = Arc::new(dispatcher.clone());
-    // One signature serves the whole batch.
+    // Signing the empty id gives a prefix that ties all of the batch's ids to the caller's token.
     let id_scope = request.caller.scope_reservation_id("");
     let results = check_atomic_batch(backend, atomics, &id_scope, timeout).await;
 

@@ -11,7 +11,7 @@ from ._operation import Operation, Turn
 from ._turn_queue import Sleeper, TurnQueue
 
 MAX_CONNECTIONS = 2 * MAX_CALLS_IN_FLIGHT
-"""How many are in use by calls other than waiters, and how many are kept when idle."""
+"""The most that calls other than waiters may use at once, and the most that are kept idle."""
 MAX_CONNECTING_WAITERS = 16
 """Opening a thousand connections at once would stall an event loop."""
 QUEUE_SHARE = 0.5
@@ -99,7 +99,7 @@ class Slot(Sleeper):
                 return
             else:
                 failure = AttemptFailed(TimeoutError("all connections are busy"), sent=False)
-                # In an outage, the circuit breaker hears from the attempts that were sent.
+                # Blame nobody for an outage: the breaker counts the attempts that were sent.
                 failure.blame = Blame.CLIENT_OVERLOAD if is_serving else Blame.NOBODY
                 raise failure
 
