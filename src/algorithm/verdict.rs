@@ -156,6 +156,7 @@ impl From<LimitUsage> for WireUsage {
             remaining: usage.limit.permits().saturating_sub(usage.used),
             reset_after_ms: to_real_ms(usage.limit.kind(), usage.reset_after_ms),
             resets_at_ms: usage.resets_at_ms,
+            definition: usage.limit,
         }
     }
 }

@@ -51,6 +51,7 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
+pub use self::http::json;
 #[cfg(feature = "test-util")]
 pub use self::resp::fuzz::fuzz_resp;
 

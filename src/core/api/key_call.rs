@@ -9,7 +9,7 @@ use super::charge::{Charge, charge_all};
 use super::check::{Check, to_operator_target, to_target};
 use super::error::Error;
 use super::overrides::MIN_DISK_TIMEOUT;
-use super::usage::{Block, Usage, UsageReport};
+use super::usage::{UsageReport, usage_report};
 use crate::policy::{Limits, MAX_LIMITS, refuse_hash_as_text};
 use crate::protocol::call;
 use crate::protocol::client::ceil_millis;
@@ -109,11 +109,7 @@ pub fn usage<'a>(
     KeyCall::refusing_hash_as_text(check, move |check| async move {
         let target = to_operator_target(&check)?;
         let usage = send(backend, call::key::usage(target), timeout).await?;
-        Ok(UsageReport {
-            limits: usage.limits.iter().map(Usage::from_wire).collect(),
-            block: usage.block.map(Block::from_wire),
-            tier: usage.tier,
-        })
+        Ok(usage_report(usage))
     })
 }
 

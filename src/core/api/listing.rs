@@ -61,21 +61,24 @@ pub async fn list_usage(
     cursor: Option<Cursor>,
     timeout: Duration,
 ) -> Result<Page<UsageEntry>, Error> {
-    let convert = |entry: ListEntry| {
-        let ListEntry::Usage(entry) = entry else {
-            return None;
-        };
-        Some(UsageEntry {
-            key: entry.key,
-            tier: entry.tier,
-            share: highest_share(filter, &entry.limits),
-            limits: entry.limits.iter().map(Usage::from_wire).collect(),
-            block: entry.block.map(Block::from_wire),
-        })
-    };
+    let convert = |entry| usage_entry(filter, entry);
     let filter = ListFilter::Usage(filter.clone());
     let request = ListRequest { filter, cursor };
     read_page(backend, request, timeout.max(MIN_DISK_TIMEOUT), convert).await
+}
+
+/// Converts an entry of a listing of usage. Returns `None` for any other entry.
+pub fn usage_entry(filter: &UsageFilter, entry: ListEntry) -> Option<UsageEntry> {
+    let ListEntry::Usage(entry) = entry else {
+        return None;
+    };
+    Some(UsageEntry {
+        key: entry.key,
+        tier: entry.tier,
+        share: highest_share(filter, &entry.limits),
+        limits: entry.limits.iter().map(Usage::from_wire).collect(),
+        block: entry.block.map(Block::from_wire),
+    })
 }
 
 /// Reads one owner's page. `convert` returns `None` for an entry that does not suit the filter.

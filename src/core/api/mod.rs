@@ -57,18 +57,18 @@ pub use check::{Check, to_operator_target, to_request, to_target};
 pub use error::{ConnectError, Error};
 pub use hints::DenialHints;
 pub use key_call::{KeyCall, charge, pause, refund, reset, set_usage, usage};
-pub use listing::{Page, UsageEntry, list_overrides, list_usage, read_page};
+pub use listing::{Page, UsageEntry, list_overrides, list_usage, read_page, usage_entry};
 pub use overrides::{
     MIN_DISK_TIMEOUT, delete_override, get_override, import_override, set_override,
 };
 pub use rate_limiter::{CheckCall, CheckFuture, CheckOptions, RateLimiter, WaitCall};
 pub use reservation::{
     DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL, Reservation, ReserveCall, Reserved, SettleError,
-    attach, detach, reserve, reserve_all,
+    attach, detach, granted_ttl, reserve, reserve_all,
 };
 pub use retry_after::retry_after;
 use tokio::time::Instant;
-pub use usage::{Block, Usage, UsageReport};
+pub use usage::{Block, Usage, UsageReport, usage_report};
 
 pub use self::atomic_check::waiter::{WaitTimes, check_waiting, reserve_waiting};
 pub use self::atomic_check::{

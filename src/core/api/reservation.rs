@@ -433,6 +433,11 @@ pub fn detach(mut reservation: Reservation) -> ReservationHandle {
     reservation.handle.clone()
 }
 
+/// Returns how long a new reservation stays open unless it is renewed.
+pub fn granted_ttl(reservation: &Reservation) -> Duration {
+    reservation.handle.ttl()
+}
+
 /// The error of [`Reservation::settle`] and [`Reservation::cancel`]. It converts into [`Error`].
 #[derive(Debug, thiserror::Error)]
 #[error("cannot close the reservation")]

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::policy::LimitKind;
+use crate::policy::{Limit, LimitKind};
+use crate::protocol::call::key::KeyUsage;
 use crate::protocol::client::{WireBlock, WireUsage};
 
 /// A key's usage of its limits, its tier and its block. See `Client::usage`.
@@ -16,6 +17,15 @@ pub struct UsageReport {
     pub block: Option<Block>,
     /// The tier from which the key has its limits. `None` if they are the policy's, or its own.
     pub tier: Option<String>,
+}
+
+/// Converts the response to a request for a key's usage.
+pub fn usage_report(usage: KeyUsage) -> UsageReport {
+    UsageReport {
+        limits: usage.limits.iter().map(Usage::from_wire).collect(),
+        block: usage.block.map(Block::from_wire),
+        tier: usage.tier,
+    }
 }
 
 /// What denies all checks of a key: an admin, the policy file, `block_for` or a pause.
@@ -38,12 +48,12 @@ impl Block {
 }
 
 /// A key's usage of one limit.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Usage {
-    /// The limit's [permits](crate::policy::Limit::permits).
+    /// The limit's [permits](Limit::permits).
     pub limit: u64,
-    /// The limit's [window](crate::policy::Limit::window); zero for a concurrency limit.
+    /// The limit's [window](Limit::window); zero for a concurrency limit.
     pub window: Duration,
     /// The permits in use, including those of open reservations. It exceeds the limit if that was
     /// lowered, or after a charge or a settlement above the estimate.
@@ -57,6 +67,8 @@ pub struct Usage {
     /// For a calendar quota, when the current period ends, even if nothing is used. `None` for the
     /// other types.
     pub resets_at: Option<SystemTime>,
+    /// The limit itself. It displays as in the policy file, such as `1000/calendar-month`.
+    pub definition: Limit,
 }
 
 impl Usage {
@@ -70,6 +82,7 @@ impl Usage {
             reset_after: Duration::from_millis(usage.reset_after_ms),
             kind: usage.kind,
             resets_at: since_epoch.and_then(|time| SystemTime::UNIX_EPOCH.checked_add(time)),
+            definition: usage.definition,
         }
     }
 }

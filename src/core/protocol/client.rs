@@ -911,7 +911,7 @@ impl From<&Decision> for WireDecision {
 }
 
 /// Rounds up, so that a client that waits this long has waited long enough.
-pub(crate) fn ceil_millis(duration: Duration) -> u64 {
+pub fn ceil_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 

@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::extensible::extensible;
-use crate::policy::LimitKind;
+use crate::policy::{Limit, LimitKind};
 
 /// How much of one limit a key has used.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct WireUsage {
     pub limit: u64,
@@ -21,6 +21,8 @@ pub struct WireUsage {
     pub kind: LimitKind,
     /// For a calendar quota, the Unix time at which the current period ends.
     pub resets_at_ms: Option<u64>,
+    /// The limit itself, which is sent as its text.
+    pub definition: Limit,
 }
 extensible!(WireUsage);
 

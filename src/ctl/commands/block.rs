@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use ratelimit_core::policy::{KeyOverride, OverridePatch};
 use ratelimit_core::protocol::client::Namespace;
+use ratelimit_server::json::{OverrideBody, OverrideChangeBody};
 use serde::Serialize;
 
 use super::inspect::inspect_key;
-use super::overrides::OverrideObject;
 use super::overrides::args::{Target, TargetArgs, parse_expiry};
+use super::overrides::describe_override;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{duration, millis};
@@ -67,7 +68,7 @@ impl BlockArgs {
         let Target { policy, key } = &self.target.get();
         let block = KeyOverride {
             expires_in_ms,
-            note: self.note.clone(),
+            note: self.note,
             ..KeyOverride::blocked()
         };
         let patch = OverridePatch::from(block).literal(self.target.is_literal());
@@ -78,25 +79,27 @@ impl BlockArgs {
             && !old.automatic
             && change.old != change.new
         {
-            let old = OverrideObject::new(policy, key, old);
-            eprint_line(&format!("note: this replaced: {}", old.describe()));
+            let old = OverrideBody::new(policy, key, old.clone());
+            eprint_line(&format!("note: this replaced: {}", describe_override(&old)));
         }
+        let target = self.target.with_key(&change.key);
         output.print(&BlockOutput {
-            target: self.target.with_key(&change.key),
+            body: OverrideChangeBody::new(&target.policy, change),
+            target,
             expires_in_ms,
-            note: self.note,
         })?;
         Ok(Exit::Success)
     }
 }
 
 #[derive(Debug, Serialize)]
+#[serde(transparent)]
 struct BlockOutput {
-    #[serde(flatten)]
+    body: OverrideChangeBody,
+    #[serde(skip)]
     target: Target,
+    #[serde(skip)]
     expires_in_ms: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    note: Option<String>,
 }
 
 impl Render for BlockOutput {

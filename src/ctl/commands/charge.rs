@@ -2,6 +2,7 @@
 
 use ratelimit_core::api::{Charge, Check, Error};
 use ratelimit_core::protocol::client::UNLIMITED_PERMITS;
+use ratelimit_server::json::{ChargeBody, ChargesBody};
 use serde::Serialize;
 
 use super::check::CheckList;
@@ -41,9 +42,12 @@ impl ChargeArgs {
         let charges = checks
             .iter()
             .zip(&results)
-            .map(|(check, charge)| KeyCharge::new(check, charge))
+            .map(|(check, charge)| charge_body(check, charge))
             .collect();
-        output.print(&ChargeOutput { charges })?;
+        output.print(&ChargeOutput {
+            body: ChargesBody { charges },
+            keys: checks.iter().map(Check::key).collect(),
+        })?;
         Ok(Exit::Success)
     }
 }
@@ -63,54 +67,44 @@ fn explain(error: Error) -> CliError {
 }
 
 #[derive(Debug, Serialize)]
-struct ChargeOutput {
-    charges: Vec<KeyCharge>,
+#[serde(transparent)]
+struct ChargeOutput<'a> {
+    body: ChargesBody<'a>,
+    /// The key of each charge.
+    #[serde(skip)]
+    keys: Vec<&'a str>,
 }
 
-#[derive(Debug, Serialize)]
-struct KeyCharge {
-    policy: String,
-    key: String,
-    within_limit: bool,
-    limit: u64,
-    window_ms: u64,
-    remaining: u64,
-    reset_after_ms: u64,
-}
-
-impl KeyCharge {
-    fn new(check: &Check<'_>, charge: &Charge) -> Self {
-        Self {
-            policy: check.policy().to_owned(),
-            key: check.key().to_owned(),
-            within_limit: charge.within_limit,
-            limit: charge.limit,
-            window_ms: millis(charge.window),
-            remaining: charge.remaining,
-            reset_after_ms: millis(charge.reset_after),
-        }
-    }
-
-    /// Formats one of this charge's numbers of permits.
-    fn permits(&self, count: u64) -> String {
-        match self.limit {
-            0 => "blocked".to_owned(),
-            UNLIMITED_PERMITS => "unlimited".to_owned(),
-            _ => number(count),
-        }
+fn charge_body<'a>(check: &Check<'a>, charge: &Charge) -> ChargeBody<'a> {
+    ChargeBody {
+        policy: check.policy(),
+        within_limit: charge.within_limit,
+        limit: charge.limit,
+        window_ms: millis(charge.window),
+        remaining: charge.remaining,
+        reset_after_ms: millis(charge.reset_after),
     }
 }
 
-impl Render for ChargeOutput {
+/// Formats one of a charge's numbers of permits.
+fn permits(charge: &ChargeBody<'_>, count: u64) -> String {
+    match charge.limit {
+        0 => "blocked".to_owned(),
+        UNLIMITED_PERMITS => "unlimited".to_owned(),
+        _ => number(count),
+    }
+}
+
+impl Render for ChargeOutput<'_> {
     fn render(&self, page: &mut Page) {
-        let mut table = Table::new(&self.charges);
-        table.left("POLICY", |row| &row.policy);
-        table.left("KEY", |row| escape(&row.key));
+        let mut table = Table::new(self.keys.iter().zip(&self.body.charges));
+        table.left("POLICY", |(_, row)| row.policy);
+        table.left("KEY", |(key, _)| escape(key));
         let verdict = |within_limit| if within_limit { "yes" } else { "no" };
-        table.left("WITHIN LIMIT", |row| verdict(row.within_limit));
-        table.right("LIMIT", |row| row.permits(row.limit));
-        table.right("REMAINING", |row| row.permits(row.remaining));
-        table.right("RESET AFTER", |row| {
+        table.left("WITHIN LIMIT", |(_, row)| verdict(row.within_limit));
+        table.right("LIMIT", |(_, row)| permits(row, row.limit));
+        table.right("REMAINING", |(_, row)| permits(row, row.remaining));
+        table.right("RESET AFTER", |(_, row)| {
             or_blank((row.window_ms > 0).then(|| duration(row.reset_after_ms)))
         });
         page.table(&table);

@@ -5,8 +5,9 @@ use std::time::Duration;
 use ratelimit_config::parse_duration;
 use ratelimit_core::api::{AtomicDecision, Check, CheckOptions, Error, RateLimiter};
 use ratelimit_core::decision::Decision;
-use ratelimit_core::policy::{DenialCause, Limits, MAX_LIMITS};
+use ratelimit_core::policy::{Limits, MAX_LIMITS};
 use ratelimit_core::types::Source;
+use ratelimit_server::json::{DecisionBody, DecisionsBody};
 use serde::Serialize;
 
 use crate::connect::Connector;
@@ -53,7 +54,7 @@ impl CheckArgs {
             let decision = connector
                 .with_waiting_client(async |client| client.decide(check.clone(), options).await)
                 .await?;
-            output.print(&CheckOutput::from(decision))?;
+            output.print(&decision_body(check, &decision))?;
             vec![decision].into()
         } else if self.peek {
             return Err(CliError::message(
@@ -183,63 +184,35 @@ pub(super) fn limits_from_flags(flags: &[Limits]) -> Result<Limits, CliError> {
     })
 }
 
-#[derive(Debug, Serialize)]
-struct CheckOutput {
-    allowed: bool,
-    limit: u64,
-    window_ms: u64,
-    remaining: u64,
-    reset_after_ms: u64,
-    replenish_after_ms: u64,
-    retry_after_ms: u64,
-    source: &'static str,
-    shadow_denied: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cause: Option<DenialCause>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    permanent_block: bool,
+/// The body has no `limits`: they describe HTTP's headers, and are not sent to a QUIC client.
+fn decision_body<'a>(check: &Check<'a>, decision: &Decision) -> DecisionBody<'a> {
+    DecisionBody::new(check.policy(), &decision.into(), Vec::new())
 }
 
-impl CheckOutput {
-    fn describe_cause(&self) -> Option<String> {
-        let remark = if self.allowed { " (not enforced)" } else { "" };
-        self.cause.map(|cause| format!("{cause}{remark}"))
-    }
+fn describe_cause(decision: &DecisionBody<'_>) -> Option<String> {
+    let remark = if decision.allowed {
+        " (not enforced)"
+    } else {
+        ""
+    };
+    decision.cause.map(|cause| format!("{cause}{remark}"))
+}
 
-    /// Formats one of this decision's numbers of permits.
-    fn permits(&self, count: u64) -> String {
-        if self.source == Source::Unlimited.as_str() {
-            self.source.to_owned()
-        } else {
-            number(count)
-        }
+/// Formats one of a decision's numbers of permits.
+fn permits(decision: &DecisionBody<'_>, count: u64) -> String {
+    if decision.source == Source::Unlimited {
+        "unlimited".to_owned()
+    } else {
+        number(count)
     }
 }
 
-impl From<Decision> for CheckOutput {
-    fn from(decision: Decision) -> Self {
-        Self {
-            allowed: decision.allowed,
-            limit: decision.limit,
-            window_ms: millis(decision.window),
-            remaining: decision.remaining,
-            reset_after_ms: millis(decision.reset_after),
-            replenish_after_ms: millis(decision.replenish_after),
-            retry_after_ms: millis(decision.retry_after),
-            source: decision.source.as_str(),
-            shadow_denied: decision.shadow_denied,
-            cause: decision.cause,
-            permanent_block: decision.permanent_block,
-        }
-    }
-}
-
-impl Render for CheckOutput {
+impl Render for DecisionBody<'_> {
     fn render(&self, page: &mut Page) {
         let mut fields = vec![
             ("allowed", yes_or_no(page, self.allowed)),
-            ("limit", self.permits(self.limit)),
-            ("remaining", self.permits(self.remaining)),
+            ("limit", permits(self, self.limit)),
+            ("remaining", permits(self, self.remaining)),
         ];
         if !self.permanent_block {
             fields.push(("reset after", duration(self.reset_after_ms)));
@@ -247,66 +220,64 @@ impl Render for CheckOutput {
         if self.retry_after_ms > 0 && !self.permanent_block {
             fields.push(("retry after", duration(self.retry_after_ms)));
         }
-        fields.extend(self.describe_cause().map(|cause| ("cause", cause)));
-        fields.push(("source", self.source.to_owned()));
+        fields.extend(describe_cause(self).map(|cause| ("cause", cause)));
+        fields.push(("source", self.source.as_str().to_owned()));
         page.fields(&fields);
     }
 }
 
 /// The decision on several keys.
 #[derive(Debug, Serialize)]
-pub(super) struct AtomicOutput {
-    allowed: bool,
-    retry_after_ms: u64,
-    decisions: Vec<KeyOutput>,
+#[serde(transparent)]
+pub(super) struct AtomicOutput<'a> {
+    pub(super) body: DecisionsBody<'a>,
+    /// The key of each decision.
+    #[serde(skip)]
+    keys: Vec<&'a str>,
 }
 
-#[derive(Debug, Serialize)]
-struct KeyOutput {
-    policy: String,
-    key: String,
-    #[serde(flatten)]
-    decision: CheckOutput,
-}
-
-impl AtomicOutput {
-    pub(super) fn new(checks: &[Check<'_>], atomic: &AtomicDecision) -> Self {
+impl<'a> AtomicOutput<'a> {
+    pub(super) fn new(checks: &[Check<'a>], atomic: &AtomicDecision) -> Self {
         let decisions = checks
             .iter()
             .zip(&atomic.decisions)
-            .map(|(check, &decision)| KeyOutput {
-                policy: check.policy().to_owned(),
-                key: check.key().to_owned(),
-                decision: decision.into(),
-            });
-        Self {
+            .map(|(check, decision)| decision_body(check, decision));
+        let body = DecisionsBody {
             allowed: atomic.allowed,
             retry_after_ms: millis(atomic.retry_after),
             decisions: decisions.collect(),
-        }
+            reservation: None,
+            ttl_ms: None,
+        };
+        let keys = checks.iter().map(Check::key).collect();
+        Self { body, keys }
     }
 }
 
-impl Render for AtomicOutput {
+impl Render for AtomicOutput<'_> {
     fn render(&self, page: &mut Page) {
-        let mut fields = vec![("allowed", yes_or_no(page, self.allowed))];
-        let mut keys = self.decisions.iter();
-        if self.retry_after_ms > 0 && !keys.any(|key| key.decision.permanent_block) {
-            fields.push(("retry after", duration(self.retry_after_ms)));
+        let Self { body, keys } = self;
+        // The token stands alone, so that a shell can capture it.
+        if let Some(token) = &body.reservation {
+            return page.line(token);
+        }
+
+        let mut fields = vec![("allowed", yes_or_no(page, body.allowed))];
+        let is_permanent = body.decisions.iter().any(|one| one.permanent_block);
+        if body.retry_after_ms > 0 && !is_permanent {
+            fields.push(("retry after", duration(body.retry_after_ms)));
         }
         page.fields(&fields);
         page.line("");
-        let mut table = Table::new(&self.decisions);
-        table.left("POLICY", |row| &row.policy);
-        table.left("KEY", |row| escape(&row.key));
+        let mut table = Table::new(keys.iter().zip(&body.decisions));
+        table.left("POLICY", |(_, row)| row.policy);
+        table.left("KEY", |(key, _)| escape(key));
         let verdict = |allowed| if allowed { "yes" } else { "no" };
-        table.left("WITHIN LIMIT", |row| verdict(row.decision.allowed));
-        table.right("LIMIT", |row| row.decision.permits(row.decision.limit));
-        table.right("REMAINING", |row| {
-            row.decision.permits(row.decision.remaining)
-        });
-        table.left("SOURCE", |row| row.decision.source);
-        table.left("CAUSE", |row| or_blank(row.decision.describe_cause()));
+        table.left("WITHIN LIMIT", |(_, row)| verdict(row.allowed));
+        table.right("LIMIT", |(_, row)| permits(row, row.limit));
+        table.right("REMAINING", |(_, row)| permits(row, row.remaining));
+        table.left("SOURCE", |(_, row)| row.source.as_str());
+        table.left("CAUSE", |(_, row)| or_blank(describe_cause(row)));
         page.table(&table);
     }
 }

@@ -5,13 +5,14 @@ use std::time::Duration;
 use clap::Subcommand;
 use clap::builder::NonEmptyStringValueParser;
 use ratelimit_config::parse_duration;
-use ratelimit_core::api::{Error, Reservation};
+use ratelimit_core::api::{Error, Reservation, granted_ttl};
 use ratelimit_core::policy::MAX_RESERVATION_TTL;
 use serde::Serialize;
 
 use super::check::{AtomicOutput, CheckList, WaitArgs};
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
+use crate::format::millis;
 use crate::output::{Output, Page, Render};
 
 const HELP: &str = "\
@@ -125,33 +126,18 @@ impl ReserveArgs {
                     }
                     result => result?,
                 };
+                let ttl = granted_ttl(&reserved.reservation);
                 let token = client.detach(reserved.reservation);
-                Ok::<_, Error>((reserved.decision, Some(token)))
+                Ok::<_, Error>((reserved.decision, Some((token, ttl))))
             })
             .await?;
-        let atomic = AtomicOutput::new(&checks, &decision);
-        output.print(&ReserveOutput {
-            reservation,
-            atomic,
-        })?;
-        Ok(Exit::success_if(decision.allowed))
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct ReserveOutput {
-    reservation: Option<String>,
-    #[serde(flatten)]
-    atomic: AtomicOutput,
-}
-
-impl Render for ReserveOutput {
-    /// The token stands alone, so that a shell can capture it.
-    fn render(&self, page: &mut Page) {
-        match &self.reservation {
-            Some(token) => page.line(token),
-            None => self.atomic.render(page),
+        let mut atomic = AtomicOutput::new(&checks, &decision);
+        if let Some((token, ttl)) = reservation {
+            atomic.body.reservation = Some(token);
+            atomic.body.ttl_ms = Some(millis(ttl));
         }
+        output.print(&atomic)?;
+        Ok(Exit::success_if(decision.allowed))
     }
 }
 

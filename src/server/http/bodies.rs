@@ -1,24 +1,21 @@
 //! The JSON bodies of the HTTP API. Their field names and doc comments are public, because the
 //! schemas in `/openapi.json` are derived from them.
+//!
+//! Those that `ratelimitctl` prints too are in [`super::json`].
 
 use std::borrow::Cow;
 
 use ratelimit_core::api::{MAX_ATOMIC_CHECKS, ReservationHandle, TokenKey};
-use ratelimit_core::policy::{
-    DenialCause, LimitKind, MAX_LIMITS, MAX_NOTE_BYTES, OverrideEntry, OverrideLayer,
-    OverrideLimits,
-};
-use ratelimit_core::protocol::client::{
-    MAX_BATCH_SIZE, MAX_WAIT_MS, WireBlock, WireDecision, WireUsage,
-};
+use ratelimit_core::policy::{MAX_LIMITS, MAX_NOTE_BYTES};
+use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, MAX_WAIT_MS};
 use ratelimit_core::protocol::object::objects;
-use ratelimit_core::types::{MAX_KEY_BYTES, Source};
+use ratelimit_core::types::MAX_KEY_BYTES;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
-use strum::VariantArray;
 
+use super::json::{DecisionsBody, KeyUsageBody, OverrideBody};
 use crate::openapi::exclusive_variants;
 
 pub(super) const DEFAULT_COST: u64 = 1;
@@ -31,16 +28,6 @@ pub(super) const MAX_USAGE: u64 = i64::MAX.cast_unsigned();
 
 /// The longest `id` of a reservation.
 pub(super) const MAX_ID_BYTES: usize = 256;
-
-/// The sources that a node reports. Only the Rust client has leases.
-const SOURCES: [Source; 6] = [
-    Source::Owner,
-    Source::Forwarded,
-    Source::Cached,
-    Source::Degraded,
-    Source::Unlimited,
-    Source::Blocked,
-];
 
 /// A key. Unlike a bare `Cow`, it borrows from the body even inside an `Option`.
 #[derive(Debug, Deserialize)]
@@ -247,44 +234,6 @@ pub(crate) struct ChargeRequestBody<'a> {
     pub(crate) checks: Vec<CheckBody<'a>>,
 }
 
-/// The response to `POST /v1/charge`.
-#[derive(Debug, Serialize, JsonSchema)]
-#[schemars(rename = "Charges")]
-pub(crate) struct ChargesBody<'a> {
-    /// One for each check, in order.
-    pub(crate) charges: Vec<ChargeBody<'a>>,
-}
-
-/// A key's state after a charge. If the key has several limits, the numbers describe one of them,
-/// as in a decision.
-#[derive(Debug, Serialize, JsonSchema)]
-#[schemars(rename = "Charge")]
-pub(crate) struct ChargeBody<'a> {
-    policy: &'a str,
-    /// False if the cost did not fit, or if the key is blocked or paused. The cost is still
-    /// counted, unless the policy file blocks the key.
-    within_limit: bool,
-    limit: u64,
-    window_ms: u64,
-    /// The permits that remain after the charge, or 0 if the key is beyond its limit.
-    remaining: u64,
-    /// Time until the whole limit is available again, if nothing more is counted.
-    reset_after_ms: u64,
-}
-
-impl<'a> ChargeBody<'a> {
-    pub(crate) const fn new(policy: &'a str, decision: &WireDecision) -> Self {
-        Self {
-            policy,
-            within_limit: decision.allowed,
-            limit: decision.limit,
-            window_ms: decision.window_ms,
-            remaining: decision.remaining,
-            reset_after_ms: decision.reset_after_ms,
-        }
-    }
-}
-
 /// The body of `PUT /v1/keys/{policy}/{key}`.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -389,146 +338,6 @@ impl<T> PatchField<T> {
     }
 }
 
-/// The response to a change of an override.
-#[derive(Debug, Serialize, JsonSchema)]
-#[schemars(rename = "OverrideChange")]
-pub(crate) struct OverrideChangeBody {
-    /// The override after the change. It is absent if the change cleared its last field.
-    #[serde(rename = "override", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "OverrideBody")]
-    pub(crate) new: Option<OverrideBody>,
-    /// The overrides in higher layers that keep all or part of the change from taking effect,
-    /// highest first. The change applies fully once they have expired or been deleted.
-    pub(crate) hidden_by: Vec<OverrideBody>,
-}
-
-/// The decision of one check.
-#[derive(Debug, Serialize, JsonSchema)]
-#[schemars(rename = "Decision")]
-pub(crate) struct DecisionBody<'a> {
-    policy: &'a str,
-    allowed: bool,
-    /// The permits of the limit, or the burst of a token bucket. If the key has several limits, the
-    /// decision describes the one with the longest wait after a denial, and otherwise the one with
-    /// the fewest permits left.
-    limit: u64,
-    /// The window of that limit, the time that an empty token bucket takes to refill, or the
-    /// longest length of a calendar period. 0 for a concurrency limit, and for an unlimited or
-    /// blocked key.
-    window_ms: u64,
-    /// Permits remaining under that limit.
-    remaining: u64,
-    /// Time until the whole limit is available again, if nothing more is granted.
-    reset_after_ms: u64,
-    /// Time until more permits are available, or 0 if none are in use. After an allowed check, it
-    /// is at most the window. For a concurrency limit, it is only a hint of at most 1 s.
-    replenish_after_ms: u64,
-    /// 0 if allowed. Otherwise, the time until the same check would be allowed, assuming no other
-    /// traffic.
-    retry_after_ms: u64,
-    /// Where the decision came from. `degraded` means that the key's counts were unavailable and
-    /// nothing was counted.
-    #[schemars(with = "String", extend("enum" = SOURCES))]
-    source: Source,
-    /// True if the check was allowed, but a shadow limit or a policy in shadow mode would have
-    /// denied it.
-    shadow_denied: bool,
-    /// Why the check was denied or, with `shadow_denied`, why it would have been. It is absent for
-    /// other allowed checks, and for degraded decisions.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "CauseSchema")]
-    cause: Option<DenialCause>,
-    /// Present and true if the key has a block that does not expire. `retry_after_ms` then only
-    /// says when to ask again.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    permanent_block: bool,
-    /// The key's limits, as the `RateLimit-Policy` header lists them. This field is absent if the
-    /// key has only one limit, which the header then names after the policy.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    limits: Vec<NamedLimit>,
-}
-
-impl<'a> DecisionBody<'a> {
-    pub(crate) fn new(policy: &'a str, decision: &WireDecision, limits: Vec<NamedLimit>) -> Self {
-        Self {
-            policy,
-            allowed: decision.allowed,
-            limit: decision.limit,
-            window_ms: decision.window_ms,
-            remaining: decision.remaining,
-            reset_after_ms: decision.reset_after_ms,
-            replenish_after_ms: decision.replenish_after_ms,
-            retry_after_ms: decision.retry_after_ms,
-            source: decision.source.into(),
-            shadow_denied: decision.shadow_denied,
-            cause: decision.cause(),
-            permanent_block: decision.permanent_block,
-            limits,
-        }
-    }
-}
-
-/// Describes how a [`DenialCause`] is serialized.
-pub(crate) enum CauseSchema {}
-
-impl JsonSchema for CauseSchema {
-    fn schema_name() -> Cow<'static, str> {
-        "Cause".into()
-    }
-
-    fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({
-            "type": "object",
-            "description": "Why a check was denied. Treat an unknown type like a block.",
-            "properties": {
-                "type": {
-                    "type": "string",
-                    "enum": ["limit", "admin_block", "policy_block", "block_for", "pause"],
-                },
-                "limit": {
-                    "type": "string",
-                    "description": "If the type is `limit`, the exceeded limit, such as 100/min.",
-                },
-                "reserved": {
-                    "type": "boolean",
-                    "description": "Present and true if the check would fit without the estimates \
-                        of the key's open reservations. The retry time is then only a hint.",
-                },
-            },
-            "required": ["type"],
-        })
-    }
-}
-
-/// One of a key's several limits.
-#[derive(Debug, Serialize, JsonSchema)]
-pub(crate) struct NamedLimit {
-    /// Its name in the `RateLimit` headers.
-    pub(crate) name: String,
-    pub(crate) limit: u64,
-    pub(crate) window_ms: u64,
-}
-
-/// The decisions of an atomic check, which counts either all of its checks or none.
-#[derive(Debug, Serialize, JsonSchema)]
-#[schemars(rename = "Decisions")]
-pub(crate) struct DecisionsBody<'a> {
-    /// Whether all checks were allowed. If not, the permits of the allowed checks were refunded,
-    /// unless a node failed in the meantime.
-    pub(crate) allowed: bool,
-    /// The longest `retry_after_ms` of the decisions.
-    pub(crate) retry_after_ms: u64,
-    /// One for each check, in order.
-    pub(crate) decisions: Vec<DecisionBody<'a>>,
-    /// If a reservation was made, its token, which consists of URL-safe characters. Whoever has it
-    /// can cancel the reservation.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) reservation: Option<String>,
-    /// If a reservation was made, how long it stays open unless it is renewed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) ttl_ms: Option<u64>,
-}
-
 /// A reservation that was made.
 #[derive(Debug)]
 pub(crate) struct OpenReservation {
@@ -559,134 +368,6 @@ pub(crate) enum BatchResult<'a> {
     Failed(ProblemBody<()>),
 }
 
-/// The response to `GET /v1/keys/{policy}/{key}`.
-#[derive(Debug, Serialize, JsonSchema)]
-#[schemars(rename = "Usage")]
-pub(crate) struct UsageBody {
-    /// The tier that gives the key its limits, or `null`.
-    pub(crate) tier: Option<String>,
-    /// One entry for each limit, even while the key is blocked. The list is empty if the key has
-    /// `unlimited` or `blocked` in place of limits.
-    pub(crate) limits: Vec<LimitUsage>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "BlockBody")]
-    pub(crate) block: Option<BlockBody>,
-}
-
-/// Present while all checks of a key are denied, however many permits remain.
-#[derive(Debug, Serialize, JsonSchema)]
-#[schemars(rename = "Block")]
-pub(crate) struct BlockBody {
-    /// The time until the key is no longer blocked. Absent if the block does not expire.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "u64")]
-    expires_in_ms: Option<u64>,
-    /// True if the block comes only from a pause or from the policy's `block_for`, and not from an
-    /// admin or from the policy file.
-    automatic: bool,
-}
-
-impl From<WireBlock> for BlockBody {
-    fn from(block: WireBlock) -> Self {
-        Self {
-            expires_in_ms: block.expires_in_ms,
-            automatic: block.automatic,
-        }
-    }
-}
-
-/// How much of one limit a key has used.
-#[derive(Debug, Serialize, JsonSchema)]
-pub(crate) struct LimitUsage {
-    /// The permits of the limit, or the burst of a token bucket.
-    limit: u64,
-    /// The window of the limit, as in a decision.
-    window_ms: u64,
-    /// Permits in use. A charge or a settled reservation can raise this number above the limit.
-    used: u64,
-    /// Permits remaining.
-    remaining: u64,
-    /// Time until the whole limit is available again, if nothing more is granted.
-    reset_after_ms: u64,
-    /// For a calendar quota, when the current period ends, in milliseconds since the Unix epoch.
-    /// `null` for the other types.
-    resets_at_ms: Option<u64>,
-    #[serde(rename = "type")]
-    #[schemars(with = "String", extend("enum" = LimitKind::VARIANTS))]
-    kind: LimitKind,
-}
-
-impl From<WireUsage> for LimitUsage {
-    fn from(usage: WireUsage) -> Self {
-        Self {
-            limit: usage.limit,
-            window_ms: usage.window_ms,
-            used: usage.used,
-            remaining: usage.remaining,
-            reset_after_ms: usage.reset_after_ms,
-            resets_at_ms: usage.resets_at_ms,
-            kind: usage.kind,
-        }
-    }
-}
-
-/// The override in one layer of a key.
-#[derive(Debug, Serialize, JsonSchema)]
-#[schemars(rename = "KeyOverride")]
-pub(crate) struct OverrideBody {
-    pub(crate) policy: String,
-    /// The key. For an IPv6 address, this is its network. For a secret key, it is its hash.
-    key: String,
-    #[schemars(with = "String", extend("enum" = OverrideLayer::ALL))]
-    layer: OverrideLayer,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Vec<String>")]
-    limits: Option<Vec<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "String")]
-    tier: Option<String>,
-    /// The time until the override expires.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "u64", range(min = 1))]
-    expires_in_ms: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "u8", range(min = 1, max = 31))]
-    reset_day: Option<u8>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "String")]
-    timezone: Option<String>,
-    /// Present, and true, for a block that the policy's `block_for` or a pause has imposed.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    automatic: bool,
-    /// Why an admin has blocked the key.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "String")]
-    note: Option<String>,
-}
-
-impl From<OverrideEntry> for OverrideBody {
-    fn from(OverrideEntry { policy, key, value }: OverrideEntry) -> Self {
-        let layer = value.layer();
-        let (limits, tier) = match value.limits {
-            Some(OverrideLimits::Limits(limits)) => (Some(limits.to_strings()), None),
-            Some(OverrideLimits::Tier(name)) => (None, Some(name)),
-            None => (None, None),
-        };
-        Self {
-            policy,
-            key,
-            layer,
-            limits,
-            tier,
-            expires_in_ms: value.expires_in_ms,
-            reset_day: value.reset_day,
-            timezone: value.timezone,
-            automatic: value.automatic,
-            note: value.note,
-        }
-    }
-}
-
 /// The response to `GET /v1/overrides`.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Overrides")]
@@ -704,24 +385,6 @@ pub(crate) struct UsagePageBody {
     pub(crate) keys: Vec<KeyUsageBody>,
     /// `null` after the last page.
     pub(crate) next_cursor: Option<String>,
-}
-
-/// How much of its limits a listed key has used.
-#[derive(Debug, Serialize, JsonSchema)]
-#[schemars(rename = "KeyUsage")]
-pub(crate) struct KeyUsageBody {
-    pub(crate) policy: String,
-    pub(crate) key: String,
-    /// The tier that gives the key its limits, or `null`.
-    pub(crate) tier: Option<String>,
-    /// The fraction that the key has used of its fullest limit, which can exceed 1. If the request
-    /// has a `type`, only limits of that type are considered.
-    pub(crate) share: f64,
-    /// One entry for each limit, even while the key is blocked.
-    pub(crate) limits: Vec<LimitUsage>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "BlockBody")]
-    pub(crate) block: Option<BlockBody>,
 }
 
 /// RFC 9457 problem details.

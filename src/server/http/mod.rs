@@ -14,6 +14,7 @@ mod expiry;
 mod hang_up;
 mod health;
 mod input_memory;
+pub mod json;
 mod key_source;
 mod metrics;
 mod not_ready;

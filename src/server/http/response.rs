@@ -17,7 +17,8 @@ use serde::Serialize;
 use smallvec::SmallVec;
 
 use super::problem::{ApiError, Problem, json_response};
-use crate::http::bodies::{DecisionBody, DecisionsBody, DenialBody, NamedLimit, OpenReservation};
+use crate::http::bodies::{DenialBody, OpenReservation};
+use crate::http::json::{DecisionBody, DecisionsBody, NamedLimit};
 
 /// Builds an `application/json` response.
 pub(super) fn json(status: StatusCode, body: &impl Serialize) -> Response {

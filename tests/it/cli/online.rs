@@ -131,7 +131,7 @@ fn check_prints_the_decision_and_exits_accordingly() {
         assert_eq!(times.remove("cause"), (exit == 1).then_some(cause));
         let expected = json!({
             "allowed": exit == 0, "limit": 2, "remaining": remaining, "source": "owner",
-            "shadow_denied": false, "window_ms": 3_600_000,
+            "shadow_denied": false, "window_ms": 3_600_000, "policy": "few",
         });
         assert_eq!(shown, expected, "{arguments:?}");
     }
@@ -260,7 +260,8 @@ fn reset_says_what_it_has_dropped_and_lifted() {
         assert!(text(&second.stdout).contains("had no usage"), "{second:?}");
     }
 
-    server.json(&["reservation", "reserve", "jobs", "k"]);
+    let reserved = server.json(&["reservation", "reserve", "jobs", "k"]);
+    assert_eq!(reserved["ttl_ms"], 60_000);
     assert_eq!(
         server.json(&["reset", "jobs", "k"])["dropped_reservations"],
         1

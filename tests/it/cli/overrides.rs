@@ -38,7 +38,7 @@ fn an_override_is_set_shown_exported_imported_and_deleted() {
     let acme = json!({"policy": "api", "key": "acme", "layer": "permanent", "tier": "pro", "reset_day": 15});
     assert_eq!(
         run(&old, "override set api acme --tier pro --reset-day 15"),
-        acme
+        json!({"override": acme, "hidden_by": []})
     );
     assert_eq!(run(&old, "override get api acme"), acme);
     assert_eq!(run(&old, "inspect api acme")["overrides"], json!([acme]));
@@ -76,7 +76,8 @@ fn an_override_is_set_shown_exported_imported_and_deleted() {
 #[test]
 fn the_note_of_a_block_is_shown_to_admins_and_survives_an_export() {
     let old = InProcessNode::from_toml(POLICIES);
-    run(&old, "block api acme --note chargeback");
+    let blocked = run(&old, "block api acme --note chargeback");
+    assert_eq!(blocked["override"], run(&old, "override get api acme"));
     let printed = |command: &str| {
         let arguments: Vec<_> = command.split(' ').collect();
         text(&old.ctl(&arguments).stdout).to_owned()
@@ -104,7 +105,9 @@ fn usage_shows_the_tier_and_when_its_quota_resets_until_a_downgrade() {
     let usage = run(&server, "usage api acme");
     assert_eq!(usage["tier"], "pro");
     assert!(usage["limits"][1]["resets_at_ms"].is_u64(), "{usage}");
+    assert_eq!(usage["limits"][1]["definition"], "9000/calendar-month");
     let table = server.ctl(&["usage", "api", "acme"]);
+    assert!(text(&table.stdout).contains(" month "), "{table:?}");
     assert!(
         text(&table.stdout).contains("-01 00:00:00 UTC"),
         "{table:?}"
@@ -148,7 +151,7 @@ fn an_import_with_an_invalid_line_sets_nothing_unless_told_to_skip_it() {
 #[test]
 fn each_layer_is_exported_imported_and_lifted_by_itself() {
     let old = InProcessNode::from_toml(POLICIES);
-    let plan = run(&old, "override set api acme --tier pro --reset-day 15");
+    let plan = run(&old, "override set api acme --tier pro --reset-day 15")["override"].take();
     run(
         &old,
         "override set api acme --timezone Asia/Tokyo --for 1day",
@@ -180,7 +183,7 @@ fn each_layer_is_exported_imported_and_lifted_by_itself() {
 #[test]
 fn unblock_lifts_a_block_after_a_denial_and_keeps_the_override() {
     let server = InProcessNode::from_toml(POLICIES);
-    let own = run(&server, "override set login special --limit 1/day");
+    let own = run(&server, "override set login special --limit 1/day")["override"].take();
     for (key, expected) in [("plain", json!([])), ("special", json!([own]))] {
         let check = format!("check login {key}");
         assert_eq!([exit(&server, &check), exit(&server, &check)], [0, 1]);
@@ -201,7 +204,7 @@ fn set_changes_only_what_it_names_and_says_what_hides_it() {
     let server = InProcessNode::from_toml(POLICIES);
     let plan = run(&server, "override set api acme --tier pro");
     let moved = run(&server, "override set api acme --timezone Asia/Tokyo");
-    assert_eq!(moved["tier"], "pro");
+    assert_eq!(moved["override"]["tier"], "pro");
     assert_eq!(run(&server, "override set api acme --clear timezone"), plan);
 
     run(&server, "override set api acme --limit 5/min --for 14day");

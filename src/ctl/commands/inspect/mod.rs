@@ -15,11 +15,12 @@ use ratelimit_cluster::overview::RecentDenials;
 use ratelimit_core::policy::{LimitKind, Limits};
 use ratelimit_core::types::{BY_HASH, HashedKey};
 use ratelimit_engine::clock::wall_now_ms;
+use ratelimit_server::json::OverrideBody;
 use serde::Serialize;
 
 use super::check::limits_from_flags;
-use super::overrides::OverrideObject;
 use super::overrides::args::{KeyHashArgs, Target};
+use super::overrides::describe_override;
 use crate::cluster::{ClusterPoller, broadcast, with_cluster};
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
@@ -274,14 +275,14 @@ async fn with_owner<T>(
 #[derive(Debug, Serialize)]
 pub(super) struct KeyExceptions {
     /// From the top layer down.
-    overrides: Vec<OverrideObject>,
+    overrides: Vec<OverrideBody>,
 }
 
 impl KeyExceptions {
     pub(super) fn new(policy: &str, state: &KeyInspection) -> Self {
-        let object = |value| OverrideObject::new(policy, &state.key, value);
+        let object = |value| OverrideBody::new(policy, &state.key, value);
         Self {
-            overrides: state.overrides.iter().map(object).collect(),
+            overrides: state.overrides.iter().cloned().map(object).collect(),
         }
     }
 
@@ -289,8 +290,8 @@ impl KeyExceptions {
         for object in &self.overrides {
             page.line(&format!(
                 "{} layer: {}",
-                object.layer_name(),
-                object.describe()
+                object.layer,
+                describe_override(object)
             ));
         }
     }

@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 
 use ratelimit_core::api::OverrideFilter;
 use ratelimit_core::policy::OverrideLayer;
+use ratelimit_server::json::OverrideBody;
 use ratelimit_server::output_file::{FileKind, OutputFile, ReplaceArgs};
 use serde::Serialize;
 
-use super::object::OverrideObject;
+use super::line::ExportLine;
+use super::text::describe_limits;
 use crate::connect::Connector;
 use crate::error::CliError;
 use crate::format::{duration, escape, or_blank, plural};
@@ -45,7 +47,7 @@ impl Selection {
     async fn scan(
         &self,
         connector: &Connector,
-        mut visit: impl FnMut(OverrideObject) -> Result<ControlFlow<()>, CliError>,
+        mut visit: impl FnMut(OverrideBody) -> Result<ControlFlow<()>, CliError>,
     ) -> Result<(), CliError> {
         let filter = OverrideFilter {
             policy: self.policy.clone(),
@@ -59,9 +61,8 @@ impl Selection {
                     let page = retry(async || client.list_overrides(&filter, cursor.clone()).await)
                         .await?;
                     is_empty &= page.entries.is_empty();
-                    for entry in &page.entries {
-                        let object = OverrideObject::new(&entry.policy, &entry.key, &entry.value);
-                        if visit(object)?.is_break() {
+                    for entry in page.entries {
+                        if visit(entry.into())?.is_break() {
                             return Ok(());
                         }
                     }
@@ -110,7 +111,7 @@ impl ListArgs {
 
 #[derive(Debug, Default, Serialize)]
 struct ListOutput {
-    overrides: Vec<OverrideObject>,
+    overrides: Vec<OverrideBody>,
     /// Whether there are more than `--max`.
     truncated: bool,
 }
@@ -123,8 +124,8 @@ impl Render for ListOutput {
         let mut table = Table::new(&self.overrides);
         table.left("POLICY", |row| &row.policy);
         table.left("KEY", |row| escape(&row.key));
-        table.left("LAYER", OverrideObject::layer_name);
-        table.left("LIMITS", OverrideObject::describe_limits);
+        table.left("LAYER", |row| row.layer);
+        table.left("LIMITS", describe_limits);
         table
             .right("RESET DAY", |row| or_blank(row.reset_day))
             .optional(1);
@@ -181,12 +182,13 @@ impl ExportArgs {
     ) -> Result<u64, CliError> {
         let mut writer = BufWriter::new(writer);
         let mut count = 0;
-        let visit = |object: OverrideObject| {
+        let visit = |object: OverrideBody| {
             // An import could only make it an admin's block, which a reset would not lift.
             if object.automatic {
                 return Ok(ControlFlow::Continue(()));
             }
-            let line = serde_json::to_string(&object.for_export()).map_err(CliError::internal)?;
+            let line =
+                serde_json::to_string(&ExportLine::new(object)).map_err(CliError::internal)?;
             writeln!(writer, "{line}").map_err(&write_error)?;
             count += 1;
             Ok(ControlFlow::Continue(()))

@@ -16,7 +16,7 @@ use ratelimit_core::types::{BY_HASH, MAX_KEY_BYTES, StateId};
 use ratelimit_server::progress::{clear_status, eprint_status};
 use serde::Serialize;
 
-use super::object::OverrideObject;
+use super::line::ExportLine;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{escape, number, plural};
@@ -106,7 +106,7 @@ struct ValidLine {
 }
 
 impl ValidLine {
-    fn parse(&self) -> (OverrideObject, OverridePatch) {
+    fn parse(&self) -> (ExportLine, OverridePatch) {
         parse(&self.json).expect("the line was validated")
     }
 
@@ -206,7 +206,7 @@ impl ImportFile {
     }
 
     /// What the file sets for the key of `object`, from the top layer down.
-    fn layers_of(&self, object: &OverrideObject, policies: &PolicySet) -> Vec<KeyOverride> {
+    fn layers_of(&self, object: &ExportLine, policies: &PolicySet) -> Vec<KeyOverride> {
         let value_in = |layer| {
             let id = LayerId::new(object, layer, policies, &self.hasher).ok()?;
             let index = self.index_of_layer.get(&id)?;
@@ -228,8 +228,8 @@ impl ImportFile {
     }
 }
 
-fn parse(json: &[u8]) -> Result<(OverrideObject, OverridePatch), String> {
-    let object: OverrideObject = serde_json::from_slice(json)
+fn parse(json: &[u8]) -> Result<(ExportLine, OverridePatch), String> {
+    let object: ExportLine = serde_json::from_slice(json)
         .map_err(|error| error.to_string().replace(" at line 1 column", " at column"))?;
     let patch = OverridePatch::try_replace(object.value()?)?
         .literal(object.literal || object.key_hash.is_some());
@@ -243,7 +243,7 @@ struct LayerId(StateId, &'static str);
 impl LayerId {
     /// Fails for a hash that names no key in this cluster.
     fn new(
-        object: &OverrideObject,
+        object: &ExportLine,
         layer: OverrideLayer,
         policies: &PolicySet,
         hasher: &KeyHasher,
@@ -259,11 +259,11 @@ impl LayerId {
 
 /// Checks a line as the key's owner checks a command.
 fn validate<'a>(
-    object: &OverrideObject,
+    object: &ExportLine,
     patch: &'a OverridePatch,
     policies: &'a PolicySet,
 ) -> Result<ValidPatch<'a>, String> {
-    let OverrideObject { policy, key, .. } = object;
+    let ExportLine { policy, key, .. } = object;
     if object.key_hash.is_some() && !key.is_empty() {
         return Err("a line cannot have both `key` and `key_hash`".to_owned());
     }

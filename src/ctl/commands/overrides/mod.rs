@@ -3,18 +3,20 @@
 pub(super) mod args;
 mod export;
 mod import;
-mod object;
+mod line;
+mod text;
 
 use std::time::Duration;
 
 use clap::Subcommand;
-pub(super) use object::OverrideObject;
 use ratelimit_core::policy::{
     KeyOverride, Limits, OverrideChange, OverrideField, OverrideLayer, OverridePatch,
 };
+use ratelimit_server::json::{OverrideBody, OverrideChangeBody};
 use serde::Serialize;
 
 use self::args::{Target, TargetArgs, parse_expiry};
+pub(super) use self::text::describe_override;
 use super::check::limits_from_flags;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
@@ -90,7 +92,7 @@ struct GetArgs {
 }
 
 impl GetArgs {
-    async fn get(&self, connector: &Connector) -> Result<OverrideObject, CliError> {
+    async fn get(&self, connector: &Connector) -> Result<OverrideBody, CliError> {
         let Target { policy, key } = &self.target.get();
         let value = connector
             .with_admin_client(async |client| {
@@ -110,7 +112,7 @@ impl GetArgs {
             };
             return Err(CliError::message(Exit::Negative, message));
         };
-        Ok(OverrideObject::new(&shown.policy, &shown.key, &value))
+        Ok(OverrideBody::new(&shown.policy, &shown.key, value))
     }
 }
 
@@ -135,7 +137,7 @@ impl DeleteArgs {
         let shown = self.target.get().shown(connector).await;
         Ok(DeleteOutput {
             removal: self.target.removal(lifted.is_some()),
-            lifted: lifted.map(|value| OverrideObject::new(&shown.policy, &shown.key, &value)),
+            lifted: lifted.map(|value| OverrideBody::new(&shown.policy, &shown.key, value)),
             target: shown,
         })
     }
@@ -202,14 +204,14 @@ impl SetArgs {
             .await?;
 
         let shown = self.target.with_key(&change.key);
-        let to_object = |value| OverrideObject::new(&shown.policy, &shown.key, value);
-        let new = change.new.as_ref().map(to_object);
         if let Some(replaced) = replaced_fields(&change) {
-            let replaced = OverrideObject::new(&shown.policy, &shown.key, &replaced);
-            eprint_line(&format!("note: this replaced: {}", replaced.describe()));
+            let replaced = OverrideBody::new(&shown.policy, &shown.key, replaced);
+            eprint_line(&format!(
+                "note: this replaced: {}",
+                describe_override(&replaced)
+            ));
         }
-        let hidden_by = change.hidden_by.iter().map(to_object).collect();
-        Ok(output.print(&SetOutput { new, hidden_by })?)
+        Ok(output.print(&OverrideChangeBody::new(&shown.policy, change))?)
     }
 }
 
@@ -232,24 +234,15 @@ fn replaced_fields(change: &OverrideChange) -> Option<KeyOverride> {
     (replaced != KeyOverride::default()).then_some(replaced)
 }
 
-#[derive(Debug, Serialize)]
-struct SetOutput {
-    /// `None` if the layer's last field was cleared.
-    #[serde(flatten)]
-    new: Option<OverrideObject>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    hidden_by: Vec<OverrideObject>,
-}
-
-impl Render for SetOutput {
+impl Render for OverrideChangeBody {
     fn render(&self, page: &mut Page) {
         match &self.new {
             Some(new) => new.render(page),
             None => page.line("the layer is empty now"),
         }
         for upper in &self.hidden_by {
-            let layer = upper.layer_name();
-            let settings = upper.describe();
+            let layer = upper.layer;
+            let settings = describe_override(upper);
             page.styled_line(
                 YELLOW,
                 &format!("the {layer} layer hides this change: {settings}"),
@@ -283,7 +276,7 @@ impl OverrideArgs {
 struct DeleteOutput {
     #[serde(flatten)]
     target: Target,
-    lifted: Option<OverrideObject>,
+    lifted: Option<OverrideBody>,
     #[serde(skip)]
     removal: Removal,
 }
@@ -294,8 +287,8 @@ impl Render for DeleteOutput {
         page.line(&match &self.lifted {
             Some(old) => format!(
                 "lifted the {} layer of {target}: {}",
-                old.layer_name(),
-                old.describe()
+                old.layer,
+                describe_override(old)
             ),
             None => format!("{target} had nothing to lift"),
         });

@@ -1,13 +1,13 @@
 //! `usage POLICY`: lists the keys of a policy, the fullest first.
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
-use ratelimit_core::api::{UsageEntry, UsageFilter};
+use ratelimit_core::api::UsageFilter;
 use ratelimit_core::policy::LimitKind;
+use ratelimit_server::json::{KeyUsageBody, LimitUsage};
 use serde::Serialize;
 use strum::VariantArray;
 
-use super::block::KeyBlock;
-use super::limit::LimitUsage;
+use super::describe;
 use crate::connect::Connector;
 use crate::error::CliError;
 use crate::format::{duration, escape, number, or_blank, percent};
@@ -60,11 +60,10 @@ impl ListArgs {
                 loop {
                     let page =
                         retry(async || client.list_usage(&filter, cursor.clone()).await).await?;
-                    keys.extend(
-                        page.entries
-                            .into_iter()
-                            .map(|entry| KeyUsage::new(&filter, entry)),
-                    );
+                    for mut entry in page.entries {
+                        entry.limits.retain(|usage| filter.considers(usage.kind));
+                        keys.push(KeyUsageBody::new(&filter.policy, entry));
+                    }
                     cursor = page.next;
                     if cursor.is_none() {
                         return Ok(());
@@ -78,43 +77,15 @@ impl ListArgs {
     }
 }
 
-#[derive(Debug, Serialize)]
-struct KeyUsage {
-    policy: String,
-    key: String,
-    tier: Option<String>,
-    share: f64,
-    limits: Vec<LimitUsage>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    block: Option<KeyBlock>,
+/// Returns one row per limit. A key without limits gets one too.
+fn rows(key: &KeyUsageBody) -> Vec<Row<'_>> {
+    if key.limits.is_empty() {
+        return vec![(key, None)];
+    }
+    key.limits.iter().map(|it| (key, Some(it))).collect()
 }
 
-impl KeyUsage {
-    fn new(filter: &UsageFilter, entry: UsageEntry) -> Self {
-        let limits = entry
-            .limits
-            .into_iter()
-            .filter(|usage| filter.considers(usage.kind));
-        Self {
-            policy: filter.policy.clone(),
-            key: entry.key,
-            tier: entry.tier,
-            share: entry.share,
-            limits: limits.map(LimitUsage::from).collect(),
-            block: entry.block.map(KeyBlock::from),
-        }
-    }
-
-    /// Returns one row per limit. A key without limits gets one too.
-    fn rows(&self) -> Vec<Row<'_>> {
-        if self.limits.is_empty() {
-            return vec![(self, None)];
-        }
-        self.limits.iter().map(|it| (self, Some(it))).collect()
-    }
-}
-
-type Row<'a> = (&'a KeyUsage, Option<&'a LimitUsage>);
+type Row<'a> = (&'a KeyUsageBody, Option<&'a LimitUsage>);
 
 /// Fills a column from each row's limit. The cell stays empty for a key without limits.
 fn of_limit<T: ToString>(cell: fn(&LimitUsage) -> T) -> impl Fn(Row<'_>) -> String {
@@ -123,7 +94,7 @@ fn of_limit<T: ToString>(cell: fn(&LimitUsage) -> T) -> impl Fn(Row<'_>) -> Stri
 
 #[derive(Debug, Serialize)]
 struct ListOutput {
-    keys: Vec<KeyUsage>,
+    keys: Vec<KeyUsageBody>,
 }
 
 impl Render for ListOutput {
@@ -131,19 +102,17 @@ impl Render for ListOutput {
         if self.keys.is_empty() {
             return page.line("no matching keys");
         }
-        let mut table = Table::new(self.keys.iter().flat_map(KeyUsage::rows));
+        let mut table = Table::new(self.keys.iter().flat_map(rows));
         table.left("KEY", |(key, _)| escape(&key.key));
         table.left("TIER", |(key, _)| or_blank(key.tier.as_ref()));
         if self.keys.iter().any(|key| key.block.is_some()) {
             table.left("BLOCK", |(key, _)| {
-                or_blank(key.block.as_ref().map(KeyBlock::describe))
+                or_blank(key.block.as_ref().map(describe::block))
             });
         }
-        table
-            .left("TYPE", of_limit(LimitUsage::describe_kind))
-            .optional(1);
+        table.left("TYPE", of_limit(describe::kind)).optional(1);
         table.right("LIMIT", of_limit(|it| number(it.limit)));
-        table.right("WINDOW", of_limit(LimitUsage::describe_window));
+        table.right("WINDOW", of_limit(describe::window));
         table.right("USED", of_limit(|it| number(it.used)));
         table.right("SHARE", of_limit(|it| percent(it.used, it.limit)));
         table
@@ -154,7 +123,7 @@ impl Render for ListOutput {
 
     #[expect(clippy::cast_precision_loss, reason = "a share needs few digits")]
     fn records(&self) -> Vec<Vec<String>> {
-        let mut table = Table::new(self.keys.iter().flat_map(KeyUsage::rows));
+        let mut table = Table::new(self.keys.iter().flat_map(rows));
         table.left("policy", |(key, _)| &key.policy);
         table.left("key", |(key, _)| &key.key);
         table.left("tier", |(key, _)| or_blank(key.tier.as_ref()));

@@ -1,7 +1,6 @@
 //! `usage`: shows or sets how much of each limit a key has used, or lists a policy's keys.
 
-mod block;
-mod limit;
+mod describe;
 mod list;
 
 use std::str::FromStr;
@@ -9,10 +8,9 @@ use std::str::FromStr;
 use ratelimit_client::Client;
 use ratelimit_core::policy::Limit;
 use ratelimit_core::protocol::client::Namespace;
+use ratelimit_server::json::{LimitUsage, UsageBody};
 use serde::Serialize;
 
-use self::block::KeyBlock;
-use self::limit::LimitUsage;
 use super::check::InlineLimits;
 use super::inspect::{KeyExceptions, inspect_key, missing_inline_limit};
 use super::overrides::args::{KeyHashArgs, Target};
@@ -153,8 +151,6 @@ impl UsageArgs {
         } else {
             connector.with_client(REQUEST_TIMEOUT, read).await?
         };
-        let limits = usage.limits.into_iter().map(LimitUsage::from).collect();
-        let block = usage.block.map(KeyBlock::from);
 
         // An inline policy has no overrides, and only an admin may read those of other policies.
         let mut exceptions = None;
@@ -168,9 +164,7 @@ impl UsageArgs {
         }
 
         output.print(&UsageOutput {
-            tier: usage.tier,
-            limits,
-            block,
+            body: usage.into(),
             exceptions,
         })?;
         if !is_configured {
@@ -214,10 +208,8 @@ fn note_other_namespace(shown: Namespace, name: &str) {
 
 #[derive(Debug, Serialize)]
 struct UsageOutput {
-    tier: Option<String>,
-    limits: Vec<LimitUsage>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    block: Option<KeyBlock>,
+    #[serde(flatten)]
+    body: UsageBody,
     /// Only an admin can read these.
     #[serde(flatten)]
     exceptions: Option<KeyExceptions>,
@@ -228,29 +220,37 @@ impl Render for UsageOutput {
         if let Some(exceptions) = &self.exceptions {
             exceptions.render(page);
         }
-        if let Some(tier) = &self.tier {
+        if let Some(tier) = &self.body.tier {
             page.line(&format!(
                 "the limits are those of the tier {}",
                 escape(tier)
             ));
         }
-        if let Some(block) = &self.block {
-            page.line(&format!("{}: every request is denied", block.describe()));
-        } else if self.limits.is_empty() {
+        if let Some(block) = &self.body.block {
+            page.line(&format!(
+                "{}: every request is denied",
+                describe::block(block)
+            ));
+        } else if self.body.limits.is_empty() {
             page.line("unlimited: nothing is counted");
         }
-        if self.limits.is_empty() {
+        if self.body.limits.is_empty() {
             return;
         }
 
-        let mut table = Table::new(&self.limits);
-        table.left("TYPE", LimitUsage::describe_kind);
+        let mut table = Table::new(&self.body.limits);
+        table.left("TYPE", describe::kind);
         table.right("LIMIT", |usage| number(usage.limit));
-        table.right("WINDOW", LimitUsage::describe_window);
+        table.right("WINDOW", describe::window);
         table.right("USED", |usage| number(usage.used));
         table.right("REMAINING", |usage| number(usage.remaining));
         table.right("RESET AFTER", |usage| duration(usage.reset_after_ms));
-        if self.limits.iter().any(|usage| usage.resets_at_ms.is_some()) {
+        if self
+            .body
+            .limits
+            .iter()
+            .any(|usage| usage.resets_at_ms.is_some())
+        {
             let resets_at = |usage: &LimitUsage| or_blank(usage.resets_at_ms.map(format_utc));
             table.left("RESETS AT", resets_at).optional(1);
         }

@@ -8,7 +8,8 @@ use ratelimit_core::api::charge_each;
 
 use super::checks::validate_charges;
 use super::{ApiRequest, ApiResult, RestApi};
-use crate::http::bodies::{ChargeBody, ChargeRequestBody, ChargesBody};
+use crate::http::bodies::ChargeRequestBody;
+use crate::http::json::{ChargeBody, ChargesBody};
 use crate::http::openapi::{OUTAGE, RestOperation as _};
 use crate::http::problem::{Problem, json_response};
 use crate::http::request::{Param, parse_json};

@@ -17,9 +17,10 @@ use super::waiter::{WaitParams, Waiter};
 use super::{ApiRequest, ApiResult, RestApi, policy_ref};
 use crate::auth::Permission;
 use crate::http::bodies::{
-    BatchBody, BatchResult, BatchResults, CheckBody, ChecksBody, DEFAULT_COST, DecisionBody,
-    DecisionsBody, KeyField, PeekBody, SingleCheckBody, WellFormedBatch,
+    BatchBody, BatchResult, BatchResults, CheckBody, ChecksBody, DEFAULT_COST, KeyField, PeekBody,
+    SingleCheckBody, WellFormedBatch,
 };
+use crate::http::json::{DecisionBody, DecisionsBody};
 use crate::http::openapi::{
     ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation as _, key_parameter,
 };

@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::routing::post;
 use http::header::ALLOW;
 use http::{Method, StatusCode};
-use ratelimit_core::api::send;
+use ratelimit_core::api::{send, usage_report};
 use ratelimit_core::policy::{MAX_LIMITS, OverrideLayer, RawLimit};
 use ratelimit_core::protocol::call::{self, CallError};
 use ratelimit_core::protocol::client::{PolicyKey, RequestBody};
@@ -16,9 +16,8 @@ use ratelimit_core::protocol::error::WireError;
 
 use super::{ApiRequest, ApiResult, RestApi, policy_ref};
 use crate::auth::Permission;
-use crate::http::bodies::{
-    BlockBody, LimitUsage, MAX_USAGE, PauseBody, PausedBody, SetUsageBody, UsageBody,
-};
+use crate::http::bodies::{MAX_USAGE, PauseBody, PausedBody, SetUsageBody};
+use crate::http::json::UsageBody;
 use crate::http::openapi::{INVALID_CHECK, KeyLocation, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, decode_path, parse_key};
@@ -83,11 +82,7 @@ async fn usage(request: ApiRequest) -> ApiResult {
     })?;
     let dispatcher = &request.api.dispatcher;
     let usage = send(dispatcher, call::key::usage(key.target()), key.timeout).await?;
-    let body = UsageBody {
-        tier: usage.tier,
-        limits: usage.limits.into_iter().map(LimitUsage::from).collect(),
-        block: usage.block.map(BlockBody::from),
-    };
+    let body = UsageBody::from(usage_report(usage));
     Ok(json(StatusCode::OK, &body))
 }
 

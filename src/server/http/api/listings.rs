@@ -4,13 +4,12 @@ use std::sync::Arc;
 
 use http::{Method, StatusCode};
 use ratelimit_core::api::{self, Cursor, MIN_DISK_TIMEOUT, OverrideFilter, Page, UsageFilter};
-use ratelimit_core::protocol::listing::{ListEntry, ListFilter, ListRequest, highest_share};
+use ratelimit_core::protocol::listing::{ListEntry, ListFilter, ListRequest};
 
 use super::{ApiRequest, ApiResult, RestApi};
 use crate::auth::Permission;
-use crate::http::bodies::{
-    BlockBody, KeyUsageBody, LimitUsage, OverrideBody, OverridesBody, UsagePageBody,
-};
+use crate::http::bodies::{OverridesBody, UsagePageBody};
+use crate::http::json::{KeyUsageBody, OverrideBody};
 use crate::http::openapi::{OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, QueryParams, bad_request};
@@ -71,19 +70,7 @@ async fn usage(request: ApiRequest) -> ApiResult {
         min_share: query.min_share.unwrap_or(0.0),
         kind: query.kind,
     };
-    let convert = |entry: ListEntry| {
-        let ListEntry::Usage(entry) = entry else {
-            return None;
-        };
-        Some(KeyUsageBody {
-            policy: policy.to_owned(),
-            key: entry.key,
-            tier: entry.tier,
-            share: highest_share(&filter, &entry.limits),
-            limits: entry.limits.into_iter().map(LimitUsage::from).collect(),
-            block: entry.block.map(BlockBody::from),
-        })
-    };
+    let convert = |entry| Some(KeyUsageBody::new(policy, api::usage_entry(&filter, entry)?));
     let page = join_pages(&request, &query, ListFilter::Usage(filter.clone()), convert).await?;
     let body = UsagePageBody {
         keys: page.entries,

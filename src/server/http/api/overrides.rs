@@ -5,15 +5,14 @@ use std::sync::Arc;
 use axum::body::Body;
 use http::{Method, StatusCode};
 use ratelimit_core::api::send;
-use ratelimit_core::policy::{
-    KeyOverride, MAX_POLICY_NAME_BYTES, OverrideEntry, OverrideField, OverridePatch,
-};
+use ratelimit_core::policy::{KeyOverride, MAX_POLICY_NAME_BYTES, OverrideField, OverridePatch};
 use ratelimit_core::protocol::call;
 
 use super::keys::KeyRequest;
 use super::{ApiRequest, ApiResult, RestApi};
 use crate::auth::Permission;
-use crate::http::bodies::{OverrideBody, OverrideChangeBody, SetOverrideBody};
+use crate::http::bodies::SetOverrideBody;
+use crate::http::json::{OverrideBody, OverrideChangeBody};
 use crate::http::openapi::{KeyLocation, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, parse_limits};
@@ -47,17 +46,7 @@ async fn set(
     let call = call::key::patch_override(key.target(), patch);
     let change = send(&request.dispatcher(), call, key.timeout).await?;
 
-    let to_body = |value| {
-        OverrideBody::from(OverrideEntry {
-            policy: key.target().plain_policy().name().to_owned(),
-            key: change.key.clone(),
-            value,
-        })
-    };
-    let response = OverrideChangeBody {
-        new: change.new.map(to_body),
-        hidden_by: change.hidden_by.into_iter().map(to_body).collect(),
-    };
+    let response = OverrideChangeBody::new(key.target().plain_policy().name(), change);
     Ok(json(StatusCode::OK, &response))
 }
 

@@ -13,9 +13,8 @@ use super::checks::{ATOMIC_PARAMS, ValidChecks};
 use super::waiter::{WaitParams, Waiter};
 use super::{ApiRequest, ApiResult, RestApi};
 use crate::auth::Permission;
-use crate::http::bodies::{
-    DecisionsBody, MAX_ID_BYTES, MAX_TTL_MS, OpenReservation, ReserveBody, SettleBody,
-};
+use crate::http::bodies::{MAX_ID_BYTES, MAX_TTL_MS, OpenReservation, ReserveBody, SettleBody};
+use crate::http::json::DecisionsBody;
 use crate::http::openapi::{ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, bad_request, parse_json};

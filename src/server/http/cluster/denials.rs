@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use super::ClusterMonitor;
 use crate::auth::{Caller, Permission};
-use crate::http::bodies::CauseSchema;
+use crate::http::json::CauseSchema;
 use crate::http::openapi::{KeyLocation, RestOperation as _, policy_parameter};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, QueryParams, decode_path, parse_key};

@@ -47,7 +47,7 @@ export function meter(usage) {
 }
 
 /** Returns the limit's type, its size, and when all of it is available again. */
-function describeLimit({ type, limit, window_ms, reset_after_ms }) {
+function describeLimit({ type, definition, limit, window_ms, reset_after_ms }) {
   const permits = format.count(limit);
   const window = format.duration(window_ms);
   const wait = format.duration(reset_after_ms);
@@ -55,7 +55,7 @@ function describeLimit({ type, limit, window_ms, reset_after_ms }) {
     case "token_bucket":
       return ["Token bucket", `burst of ${permits}, refill time ${window}`, `full again in ${wait}`];
     case "calendar_quota":
-      return ["Calendar quota", `${permits} per ${calendarPeriod(window_ms)}`, `resets in ${wait}`];
+      return ["Calendar quota", `${permits} per ${calendarPeriod(definition)}`, `resets in ${wait}`];
     case "concurrency":
       return ["Concurrency", `${permits} at a time`, null];
     default:
@@ -63,8 +63,7 @@ function describeLimit({ type, limit, window_ms, reset_after_ms }) {
   }
 }
 
-/** Months differ in length, as do days when the clocks change. */
-function calendarPeriod(windowMs) {
-  const minHours = { year: 360 * 24, month: 27 * 24, week: 6 * 24, day: 20, hour: 0.5, minute: 0 };
-  return Object.keys(minHours).find((period) => windowMs >= minHours[period] * 3_600_000);
+/** Returns "month" for "1000/calendar-month". */
+function calendarPeriod(definition) {
+  return definition.split("/calendar-")[1];
 }

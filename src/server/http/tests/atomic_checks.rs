@@ -250,9 +250,9 @@ async fn usage_lists_every_limit_and_reaches_any_key() {
     }
     let expected = json!({"tier": null, "limits": [
         {"limit": 5, "window_ms": 3_600_000, "used": 2, "remaining": 3, "reset_after_ms": null,
-         "resets_at_ms": null, "type": "sliding_window"},
+         "resets_at_ms": null, "type": "sliding_window", "definition": "5/hour"},
         {"limit": 8, "window_ms": 86_400_000, "used": 2, "remaining": 6, "reset_after_ms": null,
-         "resets_at_ms": null, "type": "sliding_window"},
+         "resets_at_ms": null, "type": "sliding_window", "definition": "8/day"},
     ]});
     assert_eq!(usage, expected);
     for (start, code) in [

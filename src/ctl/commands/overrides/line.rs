@@ -1,17 +1,16 @@
-//! An override as JSON and as text.
+//! The file format of `override export` and `override import`.
 
 use ratelimit_core::policy::address::Ipv6Prefix;
-use ratelimit_core::policy::{KeyOverride, OverrideLayer, OverrideLimits, looks_like_other_keys};
+use ratelimit_core::policy::{KeyOverride, OverrideLayer, looks_like_other_keys};
 use ratelimit_core::types::HashedKey;
+use ratelimit_server::json::OverrideBody;
 use serde::{Deserialize, Serialize};
 
-use crate::format::{duration, escape};
-use crate::output::{Page, Render};
-
-/// The override object of the HTTP API, which is also one line of an export.
+/// An [`OverrideBody`] that also says how to read its key. People write such lines too, so an
+/// import accepts some shorter forms.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an override object")]
-pub(crate) struct OverrideObject {
+pub(super) struct ExportLine {
     pub(super) policy: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) key: String,
@@ -25,15 +24,15 @@ pub(crate) struct OverrideObject {
     #[serde(skip_serializing_if = "Option::is_none")]
     tier: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) expires_in_ms: Option<u64>,
+    expires_in_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) reset_day: Option<u8>,
+    reset_day: Option<u8>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) timezone: Option<String>,
+    timezone: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) automatic: bool,
+    automatic: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) note: Option<String>,
+    note: Option<String>,
     /// Lets an import accept a key that looks like a range or a prefix.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) literal: bool,
@@ -58,41 +57,32 @@ impl LimitList {
     }
 }
 
-impl OverrideObject {
-    pub(crate) fn new(policy: &str, key: &str, value: &KeyOverride) -> Self {
-        let (limits, tier) = match &value.limits {
-            Some(OverrideLimits::Limits(limits)) => {
-                (Some(LimitList::Array(limits.to_strings())), None)
-            }
-            Some(OverrideLimits::Tier(name)) => (None, Some(name.clone())),
-            None => (None, None),
-        };
-        Self {
-            policy: policy.to_owned(),
-            key: key.to_owned(),
-            key_hash: None,
-            layer: Some(value.layer()),
-            limits,
-            tier,
-            expires_in_ms: value.expires_in_ms,
-            reset_day: value.reset_day,
-            timezone: value.timezone.clone(),
-            automatic: value.automatic,
-            note: value.note.clone(),
-            literal: false,
-        }
-    }
-
+impl ExportLine {
     /// Moves a hash to its own field. Marks a text as literal if an import could refuse it,
     /// whatever its cluster's `ipv6_prefix`.
-    pub(super) fn for_export(mut self) -> Self {
-        if HashedKey::matches(&self.key) {
-            self.key_hash = Some(std::mem::take(&mut self.key));
-            return self;
+    pub(super) fn new(body: OverrideBody) -> Self {
+        let is_hash = HashedKey::matches(&body.key);
+        let is_refused = |prefix| looks_like_other_keys(&body.key, prefix);
+        let literal = !is_hash && (is_refused(Ipv6Prefix::MIN) || is_refused(Ipv6Prefix::MAX));
+        let (key, key_hash) = if is_hash {
+            (String::new(), Some(body.key))
+        } else {
+            (body.key, None)
+        };
+        Self {
+            policy: body.policy,
+            key,
+            key_hash,
+            layer: Some(body.layer),
+            limits: body.limits.map(LimitList::Array),
+            tier: body.tier,
+            expires_in_ms: body.expires_in_ms,
+            reset_day: body.reset_day,
+            timezone: body.timezone,
+            automatic: body.automatic,
+            note: body.note,
+            literal,
         }
-        let is_refused = |prefix| looks_like_other_keys(&self.key, prefix);
-        let literal = is_refused(Ipv6Prefix::MIN) || is_refused(Ipv6Prefix::MAX);
-        Self { literal, ..self }
     }
 
     /// Parses the limits. The error is a message for the user.
@@ -122,49 +112,6 @@ impl OverrideObject {
             )),
             _ => Ok(value),
         }
-    }
-
-    pub(crate) fn layer_name(&self) -> &'static str {
-        self.layer.map_or("", OverrideLayer::as_str)
-    }
-
-    /// Returns the limits, `tier NAME`, or nothing if the override has neither.
-    pub(super) fn describe_limits(&self) -> String {
-        match &self.tier {
-            Some(tier) => format!("tier {}", escape(tier)),
-            None if self.automatic => "paused, or blocked after a denial".to_owned(),
-            None => self.limits.iter().map(LimitList::to_text).collect(),
-        }
-    }
-
-    /// Describes everything but the key and the layer: `tier pro; expires in 2 h`.
-    pub(crate) fn describe(&self) -> String {
-        let mut parts = vec![self.describe_limits()];
-        if let Some(day) = self.reset_day {
-            parts.push(format!("months start on day {day}"));
-        }
-        if let Some(zone) = &self.timezone {
-            parts.push(format!("time zone {}", escape(zone)));
-        }
-        if let Some(ms) = self.expires_in_ms {
-            parts.push(format!("expires in {}", duration(ms)));
-        }
-        if let Some(note) = &self.note {
-            parts.push(format!("note: {}", escape(note)));
-        }
-        parts.retain(|part| !part.is_empty());
-        parts.join("; ")
-    }
-}
-
-impl Render for OverrideObject {
-    fn render(&self, page: &mut Page) {
-        page.fields(&[
-            ("policy", self.policy.clone()),
-            ("key", escape(&self.key)),
-            ("layer", self.layer_name().to_owned()),
-            ("override", self.describe()),
-        ]);
     }
 }
 
@@ -200,9 +147,11 @@ mod tests {
                 r#""layer":"temporary","tier":"pro","expires_in_ms":2000,"reset_day":15"#,
             ),
         ] {
-            let json = serde_json::to_string(&OverrideObject::new("api", "k", &value)).unwrap();
+            let body = OverrideBody::new("api", "k", value.clone());
+            let json = serde_json::to_string(&body).unwrap();
+            assert_eq!(serde_json::to_string(&ExportLine::new(body)).unwrap(), json);
             assert_eq!(json, format!(r#"{{"policy":"api","key":"k",{expected}}}"#));
-            let object: OverrideObject = serde_json::from_str(&json).unwrap();
+            let object: ExportLine = serde_json::from_str(&json).unwrap();
             assert_eq!(object.value(), Ok(value));
         }
     }

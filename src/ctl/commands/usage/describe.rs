@@ -1,0 +1,25 @@
+//! The words that both forms of `usage` print.
+
+use ratelimit_core::policy::Algorithm;
+use ratelimit_server::json::{BlockBody, LimitUsage};
+
+use crate::format::duration;
+
+pub(super) fn kind(usage: &LimitUsage) -> String {
+    usage.kind.as_str().replace('_', " ")
+}
+
+pub(super) fn window(usage: &LimitUsage) -> String {
+    match usage.definition.algorithm() {
+        Algorithm::SlidingWindow | Algorithm::TokenBucket(_) => duration(usage.window_ms),
+        Algorithm::CalendarQuota(period) => period.to_string(),
+        Algorithm::Concurrency => String::new(),
+    }
+}
+
+pub(super) fn block(block: &BlockBody) -> String {
+    match block.expires_in_ms {
+        Some(ms) => format!("blocked for {}", duration(ms)),
+        None => "blocked".to_owned(),
+    }
+}
