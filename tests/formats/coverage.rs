@@ -28,11 +28,10 @@ impl Coverage {
         }
     }
 
-    pub(crate) fn missing(self) -> Vec<String> {
-        let cases = self.0.into_inner().into_iter();
-        cases
-            .filter_map(|(case, is_covered)| (!is_covered).then_some(case))
-            .collect()
+    pub(crate) fn missing(&self) -> Vec<String> {
+        let cases = self.0.borrow();
+        let missing = cases.iter().filter(|(_, is_covered)| !**is_covered);
+        missing.map(|(case, _)| case.clone()).collect()
     }
 
     fn record<T>(&self, case: &str, is_covered: bool) {

@@ -2,6 +2,7 @@
 #![expect(clippy::panic, reason = "a mismatch fails the test")]
 
 mod coverage;
+mod description;
 #[cfg(test)]
 mod tests;
 
@@ -10,9 +11,10 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use self::coverage::Coverage;
+use self::description::Description;
 
 const ADVICE: &str = "the encoding has changed; see tests/formats/README.md";
 
@@ -116,6 +118,7 @@ pub fn assert_golden(format: &str, case: &str, encoded: &[u8]) {
 #[must_use = "call `assert_complete`"]
 pub struct SerdeFormats {
     coverage: Coverage,
+    description: Description,
 }
 
 impl SerdeFormats {
@@ -127,7 +130,33 @@ impl SerdeFormats {
         self
     }
 
-    fn check_vector<T: Serialize + Deserialize<'static>>(&self, vector: &Vector) {
+    /// Like [`Self::check`], and adds `T` to what [`Self::assert_description`] compares.
+    pub fn describe<T: Serialize + Deserialize<'static>>(mut self, format: &str) -> Self {
+        for vector in vectors(format) {
+            let value = self.check_vector::<T>(&vector);
+            let shape = self.description.trace(&value).expect(format);
+            self.description.define(format, json!({"shape": shape}));
+        }
+        self
+    }
+
+    /// Asserts that `file` has the description of the types so far, or updates it.
+    #[track_caller]
+    pub fn assert_description(self, file: &str) -> Self {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
+        let description = self.description.to_json();
+        if env::var_os(UPDATE_VARIABLE).is_some() {
+            fs::write(&path, &description).expect("a golden file is writable");
+        }
+        // A variant without a vector would be missing from the description.
+        self.assert_complete();
+        let is_current = fs::read_to_string(path).is_ok_and(|text| text == description);
+        assert!(is_current, "{file} is stale; see tests/formats/README.md");
+        self
+    }
+
+    /// Returns the vector's value.
+    fn check_vector<T: Serialize + Deserialize<'static>>(&self, vector: &Vector) -> T {
         let context = format!("{}, {}", vector.file.display(), vector.meaning);
         let encode = |value: &T| postcard::to_stdvec(value).expect(&context);
 
@@ -143,12 +172,13 @@ impl SerdeFormats {
             bytes,
             "{context}: decoding has changed it"
         );
+        decoded
     }
 
     /// Asserts that the vectors contain every variant of every enum, at any depth, and a value in
     /// every type of option and list.
     #[track_caller]
-    pub fn assert_complete(self) {
+    pub fn assert_complete(&self) {
         let missing = self.coverage.missing();
         assert!(
             missing.is_empty(),

@@ -109,7 +109,7 @@ impl From<Readable> for DenialCause {
 
 /// The form of a cause on the wire. A limit's text is too slow to write and parse for every denial.
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "DenialCause")]
+#[serde(remote = "DenialCause", rename = "DenialCause")]
 enum Compact {
     Limit(#[serde(with = "as_numbers")] Limit),
     AdminBlock,

@@ -1,6 +1,6 @@
-"""The manual's QUIC pages agree with the Rust source."""
+"""The manual's QUIC pages agree with the Rust types."""
 
-import re
+import json
 
 import pytest
 
@@ -13,98 +13,60 @@ from manual import (
     TYPES,
     decode_all,
     golden,
-    split,
     table,
     vector_by_variant,
 )
 
-
-def rust(*paths):
-    """Rust source without comments, attributes, lifetimes, visibility and the prefix `Wire`."""
-    text = "".join((SRC / path).read_text() for path in paths)
-    text = text.replace("Option<Box<Limits>>", "Option<Vec<RawLimit>>")  # see applied_limits.rs
-    text = text.replace("Option<WireCause>", "Option<DenialCause>")  # see known_cause.rs
-    text = text.replace('#[serde(with = "as_numbers")] Limit', "RawLimit")  # see denial_cause.rs
-    return re.sub(r"//.*|#\[\w+(?s:\(.*?\))?\]|<'a>|&'a |pub(\(crate\))? |\bWire", "", text)
-
-
-def manual_type(rust_type):
-    """Translates a Rust type into the manual's notation."""
-    replicas = re.search(r"MAX_ADVERTISED_REPLICAS: usize = (\d+)", rust("core/types/slot.rs"))[1]
-    for pattern, replacement in {
-        r"Box<(.*)>": r"\1",
-        r"\[(\S+); (\w+)\]": r"array(\1, \2)",
-        "MAX_ADVERTISED_REPLICAS": replicas,
-        "Vec<": "list(",
-        "Option<": "option(",
-        "Result<": "result(",
-        ">": ")",
-        r"\b(String|str|Limits)\b": "string",
-        "Ipv6Prefix": "u8",
-        "CallerId": "u64",
-        "NodeId": "u128",
-        "RefundTag": "array(u8, 4)",
-        "SlotSet": "list(u64)",
-    }.items():
-        rust_type = re.sub(pattern, replacement, rust_type)
-    return rust_type
-
-
-def rust_fields(text):
-    fields = (field.rpartition(": ") for field in split(text))
-    return [(name, manual_type(kind)) for name, _, kind in fields]
-
-
-def rust_types(source):
-    types = re.findall(r"^(struct|enum) (\w+) \{(.*?)^\}", source, re.M | re.S)
-    return {name: (keyword, body) for keyword, name, body in types}
-
-
-SOURCE = rust(
-    *(f"core/protocol/{name}.rs" for name in ("client", "error", "hello", "listing", "routes")),
-    "core/protocol/provisional.rs",
-    "core/protocol/usage.rs",
-    "core/types/durability.rs",
-    "core/policy/key_override.rs",
-    "core/policy/override_patch.rs",
-    "transport/close.rs",
-)
-# Only some types of these files are sent.
-OTHER_TYPES = rust_types(
-    rust("core/policy/limit.rs", "core/policy/calendar.rs", "core/types/slot.rs")
-)
-RUST_TYPES = rust_types(SOURCE) | {
-    name: OTHER_TYPES[name]
-    for name in ("RawLimit", "LimitKind", "CalendarPeriod", "Position", "Epoch")
+# A test of ratelimit-core keeps this file current. `tests/formats/description.rs` explains it.
+DESCRIPTION = json.loads((SRC.parent / "tests/formats/client-types.json").read_text())
+RUST_TYPES = {
+    name.removeprefix("Wire"): definition
+    for name, definition in DESCRIPTION.items()
+    if not name.startswith("client/")
 }
-RUST_TYPES["DenialCause"] = rust_types(rust("core/policy/denial_cause.rs"))["Compact"]
-del RUST_TYPES["ValidPatch"]
+
+
+def manual_type(shape):
+    """Writes a shape in the manual's notation: `["list", "WireUsage"]` is `list(Usage)`."""
+    assert shape is not None, "add a golden vector that has a value here"
+    if not isinstance(shape, list):
+        return str(shape).removeprefix("Wire")
+    container, *arguments = shape
+    return f"{container}({', '.join(map(manual_type, arguments))})"
+
+
+def pascal_case(name):
+    """Some variants are serialized in snake case, for the sake of JSON."""
+    return "".join(word[0].upper() + word[1:] for word in name.split("_"))
 
 
 def test_the_manual_has_every_type():
-    assert TYPES.keys() == RUST_TYPES.keys()
-    assert manual_type(re.search("type HelloResponse = (.*);", SOURCE)[1]) == HELLO_RESPONSE
+    # A close code is in no message. `tests/it/reference/close_codes.rs` checks that table.
+    assert TYPES.keys() - {"CloseCode"} == RUST_TYPES.keys()
+    assert manual_type(DESCRIPTION["client/hello-response"]["shape"]) == HELLO_RESPONSE
 
 
 def test_the_manual_lists_the_types_that_have_a_length():
-    extensible = set(re.findall(r"^extensible!\((\w+)", SOURCE, re.M))
-    assert extensible | {"DenialCause"} == EXTENSIBLE  # see known_cause.rs
+    assert {name for name in RUST_TYPES if "has_length" in RUST_TYPES[name]} == EXTENSIBLE
 
 
-@pytest.mark.parametrize("name", RUST_TYPES)
-def test_variants_and_fields_have_the_numbers_order_and_types_of_the_source(name):
-    keyword, body = RUST_TYPES[name]
-    if keyword == "struct":
-        assert TYPES[name] == rust_fields(body)
-        return
-    assert list(TYPES[name]) == list(range(len(split(body))))
-    for position, text in enumerate(split(body)):
-        pattern = r"(\w+)(?: = (\d+)| ?[({](.*)[)}])?"
-        variant, number, fields = re.fullmatch(pattern, text, re.S).groups("")
-        documented = TYPES[name][int(number or position)]
+@pytest.mark.parametrize("name", [name for name in RUST_TYPES if "fields" in RUST_TYPES[name]])
+def test_a_record_has_the_fields_of_its_type(name):
+    fields = RUST_TYPES[name]["fields"]
+    assert TYPES[name] == [(field, manual_type(shape)) for field, shape in fields]
+
+
+@pytest.mark.parametrize("name", [name for name in RUST_TYPES if "variants" in RUST_TYPES[name]])
+def test_an_enum_has_the_variants_of_its_type(name):
+    variants = RUST_TYPES[name]["variants"]
+    assert list(TYPES[name]) == sorted(map(int, variants))
+    for number, (documented_name, documented_fields) in TYPES[name].items():
+        variant, fields = variants[str(number)]
+        assert documented_name == pascal_case(variant)
         # The manual names the field of a tuple variant, which Rust does not.
-        fields = [(field or documented[1][0][0], kind) for field, kind in rust_fields(fields)]
-        assert documented == (variant, fields)
+        assert documented_fields == [
+            (field or documented_fields[0][0], manual_type(shape)) for field, shape in fields
+        ]
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.value[:40])

@@ -2,7 +2,9 @@
 
 use ratelimit_golden::{SerdeFormats, assert_golden};
 
-use crate::policy::{CalendarPeriod, Durability, LimitKind, Limits, OnFailure, OverrideLayer};
+use crate::policy::{
+    CalendarPeriod, DenialCause, Durability, LimitKind, Limits, OnFailure, OverrideLayer,
+};
 use crate::protocol::admin::{
     AdminRequest, AdminResponse, ClockHealth, FailureReason, HandOffStep, NodeState,
     PolicyFileState, StorageHealth,
@@ -19,16 +21,17 @@ use crate::protocol::snapshot::{SnapshotChunk, SnapshotRequest};
 #[test]
 fn messages_match_their_golden_vectors() {
     SerdeFormats::default()
-        .check::<Hello>("client/hello")
-        .check::<HelloResponse>("client/hello-response")
-        .check::<Request<'_>>("client/request")
-        .check::<Response>("client/response")
-        .check::<WireError>("client/error")
-        .check::<CalendarPeriod>("client/calendar-period")
-        .check::<LimitKind>("client/limit-kind")
-        .check::<Limits>("client/limits")
-        .check::<Namespace>("client/namespace")
-        .check::<OverrideLayer>("client/override-layer")
+        .describe::<Hello>("client/hello")
+        .describe::<HelloResponse>("client/hello-response")
+        .describe::<Request<'_>>("client/request")
+        .describe::<Response>("client/response")
+        .describe::<WireError>("client/error")
+        .describe::<CalendarPeriod>("client/calendar-period")
+        .describe::<LimitKind>("client/limit-kind")
+        .describe::<Limits>("client/limits")
+        .describe::<Namespace>("client/namespace")
+        .describe::<OverrideLayer>("client/override-layer")
+        .assert_description("client-types.json")
         .check::<AdminRequest<'_>>("admin/request")
         .check::<AdminResponse>("admin/response")
         .check::<ClockHealth>("admin/clock-health")
@@ -50,6 +53,17 @@ fn messages_match_their_golden_vectors() {
         .check::<ReplicaFrame>("peer/replica-frame")
         .assert_complete();
 }
+
+/// `assert_complete` cannot see the variants of a cause, whose JSON has a tag. If this no longer
+/// compiles, add a vector for the new cause to `client/response`.
+const _: fn(DenialCause) = |cause| match cause {
+    DenialCause::Limit(_)
+    | DenialCause::AdminBlock
+    | DenialCause::PolicyBlock
+    | DenialCause::BlockFor
+    | DenialCause::Pause
+    | DenialCause::Reserved(_) => {}
+};
 
 #[test]
 fn framing_and_protocol_names_are_stable() {
