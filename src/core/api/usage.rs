@@ -72,6 +72,20 @@ pub struct Usage {
 }
 
 impl Usage {
+    /// A limit of which nothing is used. A mock can start from this, and set the fields.
+    pub const fn new(definition: Limit) -> Self {
+        Self {
+            limit: definition.permits(),
+            window: definition.window(),
+            used: 0,
+            remaining: definition.permits(),
+            reset_after: Duration::ZERO,
+            kind: definition.kind(),
+            resets_at: None,
+            definition,
+        }
+    }
+
     pub(super) fn from_wire(usage: &WireUsage) -> Self {
         let since_epoch = usage.resets_at_ms.map(Duration::from_millis);
         Self {
