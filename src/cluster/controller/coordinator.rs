@@ -31,8 +31,8 @@ use crate::gossip::history::RosterHistory;
 use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::{RosterEntry, RosterError};
 use crate::gossip::swim::{Liveness, SwimEvent};
-use crate::peer::PeerNetwork;
 use crate::peer::frame::PeerFrame;
+use crate::peer::{Datagram, PeerNetwork};
 use crate::replication::Replicator;
 use crate::replication::streams::ReplicationStreams;
 use crate::start_error::STALE_COPY_HINT;
@@ -340,7 +340,7 @@ impl Coordinator {
         self.step_consensus(event).await;
     }
 
-    pub(super) fn on_gossip_packet(&mut self, from: NodeId, bytes: Vec<u8>) {
+    pub(super) fn on_gossip_packet(&mut self, Datagram { from, bytes }: Datagram) {
         // A node that can send but not receive would report all others as down.
         if self.is_unresponsive(from) {
             return;

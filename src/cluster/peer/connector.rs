@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::dial::{PeerDialer, keep_connected};
-use super::event::{ConnectionEvent, ConnectorEvent, ControlConnection, PeerEvent};
+use super::event::{ConnectionEvent, ConnectorEvent, ControlConnection, Datagram};
 use super::link::{Link, ReadFrameError, read_frame};
 use super::watchdog::{keep_eliciting_acks, wait_until_broken};
 use crate::gossip::identity::Address;
@@ -53,6 +53,7 @@ impl Connector {
         node: NodeId,
         address: Address,
         events: mpsc::Sender<ConnectionEvent>,
+        datagrams: mpsc::Sender<Datagram>,
     ) -> Self {
         let shared = Arc::new(ConnectorTask {
             id: dialer.admission().next_id(),
@@ -62,6 +63,7 @@ impl Connector {
             inbound: Mutex::default(),
             contacted: Notify::new(),
             events,
+            datagrams,
         });
         let mut task = JoinSet::new();
         task.spawn(Arc::clone(&shared).run());
@@ -99,6 +101,7 @@ struct ConnectorTask {
     inbound: Mutex<Option<Link>>,
     contacted: Notify,
     events: mpsc::Sender<ConnectionEvent>,
+    datagrams: mpsc::Sender<Datagram>,
 }
 
 impl ConnectorTask {
@@ -205,7 +208,7 @@ impl ConnectorTask {
         }
     }
 
-    /// Drops datagrams while the event queue is full.
+    /// Drops datagrams while their queue is full.
     async fn read_datagrams(&self, connection: &Connection) {
         while let Ok(bytes) = connection.read_datagram().await {
             // An empty one only asks for an acknowledgement.
@@ -214,8 +217,7 @@ impl ConnectorTask {
             }
             let from = self.node;
             let bytes = bytes.to_vec();
-            let event = ConnectionEvent::Event(PeerEvent::Datagram { from, bytes });
-            self.events.try_send(event).ok();
+            self.datagrams.try_send(Datagram { from, bytes }).ok();
         }
     }
 

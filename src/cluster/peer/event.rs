@@ -23,8 +23,8 @@ pub(crate) enum PeerEvent {
     Disconnected { peer: NodeId },
     /// A frame of the current connection.
     Frame { from: NodeId, frame: PeerFrame },
-    /// A SWIM packet.
-    Datagram { from: NodeId, bytes: Vec<u8> },
+    /// Overtakes all other events that are waiting.
+    Datagram(Datagram),
     /// A peer requests a snapshot. Dropping `chunks` aborts the transfer.
     SnapshotRequested {
         from: NodeId,
@@ -43,6 +43,13 @@ pub(crate) enum PeerEvent {
         seed: Address,
         reason: HelloRejection,
     },
+}
+
+/// A SWIM packet.
+#[derive(Debug)]
+pub(crate) struct Datagram {
+    pub(crate) from: NodeId,
+    pub(crate) bytes: Vec<u8>,
 }
 
 /// An input of the [`super::PeerNetwork`].

@@ -43,7 +43,7 @@ pub(crate) mod tests;
 mod watchdog;
 
 pub(crate) use dial::{PeerDialer, keep_connected};
-pub(crate) use event::PeerEvent;
+pub(crate) use event::{Datagram, PeerEvent};
 pub(crate) use join::{JoinError, Joined, JoiningNode, join};
 pub(crate) use link::{Link, LinkHandler};
 pub(crate) use listener::PeerListener;

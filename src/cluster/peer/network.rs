@@ -21,7 +21,7 @@ use super::connector::Connector;
 use super::dial::{PeerDialError, PeerDialer};
 use super::dial_failures::DialFailures;
 use super::discovery::{Connectivity, discover_peers};
-use super::event::{ConnectionEvent, ConnectorEvent, ControlConnection, PeerEvent};
+use super::event::{ConnectionEvent, ConnectorEvent, ControlConnection, Datagram, PeerEvent};
 use super::frame::PeerFrame;
 use super::link::{Link, close};
 use super::listener::PeerListener;
@@ -33,7 +33,7 @@ use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::{MAX_NODES, Roster};
 
 /// Capacity of the event queue that all peers share: at most 16 MiB of 64 KiB frames. While it is
-/// full, nothing is read from any peer.
+/// full, no frame is read from any peer.
 const EVENT_QUEUE_CAPACITY: usize = 256;
 
 /// Appended to the warning about an unreachable peer if no peer is reachable to supply new
@@ -54,6 +54,10 @@ pub(crate) struct PeerNetwork {
     ready: VecDeque<PeerEvent>,
     events_rx: mpsc::Receiver<ConnectionEvent>,
     events_tx: mpsc::Sender<ConnectionEvent>,
+    /// Gossip has a queue of its own. With a slow disk, a frame can wait for a minute, and a node
+    /// that answered a probe so late would be declared down.
+    datagrams_rx: mpsc::Receiver<Datagram>,
+    datagrams_tx: mpsc::Sender<Datagram>,
     connectivity: watch::Sender<Connectivity>,
     discovery: JoinSet<()>,
 }
@@ -83,6 +87,7 @@ impl PeerNetwork {
     ) -> Result<Self, CertError> {
         let admission = PeerAdmission::new(local, roster);
         let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
+        let (datagrams_tx, datagrams_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let dialer = PeerDialer::new(Arc::clone(&admission), credentials)?;
         let listener = PeerListener::new(Arc::clone(&admission), events_tx.clone());
         Ok(Self {
@@ -94,6 +99,8 @@ impl PeerNetwork {
             ready: VecDeque::new(),
             events_rx,
             events_tx,
+            datagrams_rx,
+            datagrams_tx,
             connectivity: watch::Sender::new(Connectivity::Isolated),
             discovery: JoinSet::new(),
         })
@@ -235,12 +242,17 @@ impl PeerNetwork {
             if let Some(event) = self.ready.pop_front() {
                 return event;
             }
-            match self.events_rx.recv().await {
-                Some(event) => self.on_connection_event(event),
-                // The queue only closes in `shut_down`.
-                None => std::future::pending().await,
+            tokio::select! {
+                biased;
+                Some(datagram) = self.datagrams_rx.recv() => return PeerEvent::Datagram(datagram),
+                Some(event) = self.events_rx.recv() => self.on_connection_event(event),
             }
         }
+    }
+
+    /// Returns a datagram that is waiting, and leaves the other events for [`Self::next`].
+    pub(crate) fn take_datagram(&mut self) -> Option<Datagram> {
+        self.datagrams_rx.try_recv().ok()
     }
 
     /// Closes all connections, notifying the peers of the shutdown, and stops dialling and
@@ -428,7 +440,9 @@ impl PeerNetwork {
             self.addresses.write().insert(node, address.clone());
             let dialer = Arc::clone(&self.dialer);
             let events = self.events_tx.clone();
-            self.peer_mut(node).connector = Some(Connector::spawn(dialer, node, address, events));
+            let datagrams = self.datagrams_tx.clone();
+            let connector = Connector::spawn(dialer, node, address, events, datagrams);
+            self.peer_mut(node).connector = Some(connector);
         }
     }
 

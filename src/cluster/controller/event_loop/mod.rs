@@ -55,12 +55,12 @@ use crate::start_error::StartError;
 use crate::transfer::{OutgoingTransfers, TransferPart};
 use crate::vitals::VitalsMonitor;
 
-/// Scheduler yields before a sync, so that messages which have already arrived can share it. The
+/// Scheduler yields after which the messages that have already arrived are in their queues. The
 /// QUIC endpoint, the connection and the stream reader each need one to pass a message along.
 ///
 /// There is no event to wait for instead: often no message is on its way, and tokio's shortest
 /// timer would add a millisecond to every sync.
-const YIELDS_BEFORE_SYNC: usize = 6;
+const NETWORK_YIELDS: usize = 6;
 
 /// What the main loop waits for.
 enum Input {
@@ -233,7 +233,9 @@ impl Controller {
     pub(super) async fn run(mut self, seeds: Vec<Address>, started: oneshot::Sender<()>) {
         self.coordinator.start(seeds, started).await;
         loop {
-            match self.next_input().await {
+            let input = self.next_input().await;
+            let began = clock::mono_now();
+            match input {
                 Input::Peer(event) => Box::pin(self.on_peer_event(event)).await,
                 Input::CatalogChanged => self.on_catalog_changed().await,
                 Input::Command(command) => self.on_command(command).await,
@@ -253,6 +255,11 @@ impl Controller {
                 Input::Stop => return self.coordinator.leave_network(),
             }
 
+            let has_blocked = clock::mono_now().since(began) >= TICK_INTERVAL;
+            if has_blocked && !disk_health::must_pause(&self.engine, self.coordinator.consensus()) {
+                self.answer_gossip().await;
+            }
+
             self.catalog.reap_tasks();
             if self.coordinator.take_view_changed() {
                 // This scans the slots, which is too costly to do after every input.
@@ -262,6 +269,17 @@ impl Controller {
                 self.coordinator.publish_view(self.replacement.obstacle());
             }
         }
+    }
+
+    /// Reads and answers the gossip that has arrived while a slow write blocked this thread.
+    ///
+    /// The connections run on this thread too, and get no turn as long as another input is ready.
+    async fn answer_gossip(&mut self) {
+        yield_to_network().await;
+        while let Some(packet) = self.coordinator.driver_mut().network_mut().take_datagram() {
+            self.coordinator.on_gossip_packet(packet);
+        }
+        yield_to_network().await;
     }
 
     /// Waits for the next input. The arms are in order of priority, and all are cancel safe.
@@ -287,13 +305,14 @@ impl Controller {
             () = std::future::ready(()), if is_sync_overdue => Input::Sync,
             () = self.handle.catalog.changed() => Input::CatalogChanged,
             Some(command) = self.commands.recv() => Input::Command(command),
-            part = transfers.next_part() => Input::Transfer(part),
             () = std::future::ready(()), if is_timer_overdue => Input::Timer,
+            part = transfers.next_part() => Input::Transfer(part),
             () = tokio::time::sleep(timer_at.since(now)) => Input::Timer,
             event = self.streams.next_heartbeat() => Input::Replication(event),
             event = self.streams.next_event() => Input::Replication(event),
             event = network.next() => Input::Peer(event),
-            () = yield_before_sync(), if needs_sync => Input::Sync,
+            // Messages that have already arrived can share the sync.
+            () = yield_to_network(), if needs_sync => Input::Sync,
         }
     }
 
@@ -413,7 +432,7 @@ impl Controller {
                 self.coordinator.on_disconnected(peer).await;
             }
             PeerEvent::Frame { from, frame } => self.on_frame(from, frame).await,
-            PeerEvent::Datagram { from, bytes } => self.coordinator.on_gossip_packet(from, bytes),
+            PeerEvent::Datagram(packet) => self.coordinator.on_gossip_packet(packet),
             PeerEvent::SnapshotRequested {
                 from,
                 request,
@@ -558,8 +577,8 @@ impl Controller {
     }
 }
 
-async fn yield_before_sync() {
-    for _ in 0..YIELDS_BEFORE_SYNC {
+async fn yield_to_network() {
+    for _ in 0..NETWORK_YIELDS {
         tokio::task::yield_now().await;
     }
 }

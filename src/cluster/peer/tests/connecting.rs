@@ -22,7 +22,31 @@ use crate::gossip::roster::Roster;
 use crate::gossip::swim::MAX_PACKET_BYTES;
 use crate::peer::frame::PeerFrame;
 use crate::peer::rejections::LogTopic;
-use crate::peer::{JoiningNode, LocalPeer, decode_requests_welcome, join};
+use crate::peer::{JoiningNode, LocalPeer, PeerNetwork, decode_requests_welcome, join};
+
+#[tokio::test]
+async fn a_datagram_overtakes_more_frames_than_the_queue_holds() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let (mut one, mut two) = connected_pair(&authority).await;
+    let send_frames =
+        |net: &mut PeerNetwork| (0..400).all(|n| net.send(NodeId(2), &PeerFrame::RosterDigest(n)));
+    assert!(one.with_network(send_frames).await);
+    while two.events.is_empty() {
+        tokio::task::yield_now().await;
+    }
+
+    assert!(
+        one.with_network(|net| net.send_datagram(NodeId(2), vec![7]))
+            .await
+    );
+    let datagram = loop {
+        if let Some(datagram) = two.with_network(PeerNetwork::take_datagram).await {
+            break datagram;
+        }
+    };
+    assert_eq!(datagram.bytes, [7]);
+    assert_eq!(two.describe_next().await, "1 sent RosterDigest(0)");
+}
 
 #[tokio::test]
 async fn frames_and_datagrams_flow_in_both_directions() {

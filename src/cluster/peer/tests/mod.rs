@@ -162,7 +162,7 @@ impl TestNode {
             PeerEvent::Connected { peer, .. } => format!("connected {}", { peer.node.0 }),
             PeerEvent::Disconnected { peer } => format!("disconnected {}", { peer.0 }),
             PeerEvent::Frame { from, frame, .. } => format!("{} sent {frame:?}", { from.0 }),
-            PeerEvent::Datagram { from, bytes } => {
+            PeerEvent::Datagram(super::Datagram { from, bytes }) => {
                 format!("{} sent datagram {bytes:?}", { from.0 })
             }
             PeerEvent::SnapshotRequested { from, request, .. } => {

@@ -385,7 +385,7 @@ async fn run_network(
                 PeerEvent::SnapshotRequested { from, request, chunks } => {
                     snapshot_requests.send((from, request, chunks)).await.ok().unwrap();
                 }
-                PeerEvent::Frame { .. } | PeerEvent::Datagram { .. } => {}
+                PeerEvent::Frame { .. } | PeerEvent::Datagram(_) => {}
                 PeerEvent::Rejected { reason, .. } | PeerEvent::RejectedBySeed { reason, .. } => {
                 panic!("{reason}")
                 }
