@@ -340,6 +340,7 @@ async fn a_reservation_is_settled_or_cancelled_by_its_id() {
     let reserved = |id: Option<u64>, allowed| ResponseBody::Reserved {
         decision: ratelimit_core::protocol::client::WireDecision {
             allowed,
+            receipt: granted(1).receipt.filter(|_| allowed),
             ..granted(1)
         },
         reservation: id.map(|id| WireReservation {
