@@ -200,7 +200,7 @@ impl Fitness {
 
         let worst_peer = self.peers.values().map(|peer| peer.report.stall_percent);
         self.slowness
-            .record(self.latest.stalls, worst_peer.max().unwrap_or(100));
+            .record(self.latest.stalls, worst_peer.max().unwrap_or(0));
         let must_tolerate_stalls = self.must_tolerate_stalls();
         if must_tolerate_stalls {
             self.slowness.end_episode();

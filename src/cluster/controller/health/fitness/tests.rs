@@ -197,6 +197,14 @@ fn the_wait_doubles_with_each_relapse_and_decays_again() {
     assert_eq!(cluster.relapse(), 30);
 }
 
+#[test]
+fn a_slow_node_that_loses_touch_with_its_peers_remains_unfit() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(11, stalling(&[500, 0, 0]));
+    cluster.group_size = 1;
+    assert_eq!(cluster.run(100, stalling(&[500, 0, 0])), [(0, ShortOfCpu)]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
