@@ -1,8 +1,10 @@
 //! Generates the command-line reference from the help texts of both programs.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use clap::Command;
+use regex::{Captures, Regex};
 
 use super::assert_generated;
 
@@ -11,6 +13,12 @@ const PAGE_WIDTH: usize = 88;
 
 /// The layout of a command's help without the list of its subcommands, whose sections follow it.
 const GROUP_TEMPLATE: &str = "{about}\n\n{usage-heading} {usage}{after-help}";
+
+/// The indentation of an argument's description.
+const INDENT: &str = "          ";
+
+/// A description of up to this many words is quicker to read again than to look up.
+const MAX_REPEATED_WORDS: usize = 10;
 
 /// Appends a section for `command`, which is invoked as `name`, and one for each subcommand.
 fn write_sections(page: &mut String, name: &str, command: &Command) {
@@ -52,6 +60,29 @@ fn write_sections(page: &mut String, name: &str, command: &Command) {
     }
 }
 
+/// Replaces the description of an argument that an earlier command has too, word for word, with
+/// the name of that command.
+fn describe_arguments_once(page: &str) -> String {
+    let heading = r"#+ `\w+ (?<command>.+)`";
+    let argument = r"(?<argument> {2,6}[-<\[].*)(?<description>(?:\n+ {10}.+)+)";
+    let heading_or_argument = Regex::new(&format!("(?m)^(?:{heading}|{argument})")).unwrap();
+
+    let mut command = String::new();
+    let mut first_commands: BTreeMap<String, String> = BTreeMap::new();
+    let replace = |found: &Captures<'_>| {
+        let text = found[0].to_owned();
+        if let Some(name) = found.name("command") {
+            name.as_str().clone_into(&mut command);
+        } else if let Some(first) = first_commands.get(&text) {
+            return format!("{}\n{INDENT}See `{first}`", &found["argument"]);
+        } else if found["description"].split_whitespace().count() > MAX_REPEATED_WORDS {
+            first_commands.insert(text.clone(), command.clone());
+        }
+        text
+    };
+    heading_or_argument.replace_all(page, replace).into_owned()
+}
+
 #[test]
 fn the_page_matches_the_help_texts() {
     let mut page = String::new();
@@ -61,5 +92,5 @@ fn the_page_matches_the_help_texts() {
     ] {
         write_sections(&mut page, program.get_name(), &program);
     }
-    assert_generated("cli.md", &page);
+    assert_generated("cli.md", &describe_arguments_once(&page));
 }
