@@ -1,13 +1,8 @@
 //! One of three nodes is sick but alive. The simulator has more kinds and degrees of sickness.
 
-use std::thread;
-use std::time::Duration;
-
-use rustix::process::{Pid, Signal, kill_process};
-
 use super::{assert_grants_counted, eventually_async, load, policies, random, verify_limits};
 use crate::support::http::get;
-use crate::support::{Cluster, Machine, Storage};
+use crate::support::{Cluster, Freezer, Machine, Storage};
 
 const SICK: usize = 1;
 
@@ -57,25 +52,12 @@ async fn a_node_that_keeps_freezing_hands_off_its_slots() {
     let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random("a_node_that_keeps_freezing"));
 
-    let pid = Pid::from_raw(cluster.node(SICK).id().cast_signed()).unwrap();
-    let freezer = thread::spawn(move || {
-        for (signal, ms) in [(Signal::STOP, 300), (Signal::CONT, 100)]
-            .into_iter()
-            .cycle()
-        {
-            if kill_process(pid, signal).is_err() {
-                return;
-            }
-            thread::sleep(Duration::from_millis(ms));
-        }
-    });
+    let _freezer = Freezer::start(cluster.node(SICK));
     wait_until_relieved(&cluster).await;
     super::wait_for_decisions(&load, 3_000).await;
 
     let history = verify_limits(load).await;
     assert_grants_counted(&client, &history).await;
-    drop(cluster);
-    freezer.join().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,6 +9,7 @@ mod data_files;
 mod dev;
 mod disk;
 mod fifo;
+mod freezer;
 mod full_disk;
 pub(crate) mod http;
 mod load;
@@ -16,6 +17,7 @@ mod log;
 mod machine;
 mod node;
 mod notify_socket;
+mod outcome;
 mod production;
 mod relay;
 mod sandbox;
@@ -35,12 +37,14 @@ pub(crate) use dev::DevCluster;
 pub(crate) use disk::Disk;
 use distributed_rate_limiter::client::{ConnectError, Error};
 pub(crate) use fifo::Fifo;
+pub(crate) use freezer::Freezer;
 pub(crate) use full_disk::write_until_storage_fails;
 pub(crate) use load::{Failure, History, Load, Workload};
 pub(crate) use log::{Log, field};
 pub(crate) use machine::Machine;
 pub(crate) use node::{Node, wrap_command};
 pub(crate) use notify_socket::NotifySocket;
+pub(crate) use outcome::{Counts, Outcome};
 use parking_lot::Mutex;
 pub(crate) use production::Production;
 use rand::SeedableRng;
@@ -60,6 +64,14 @@ pub(crate) const SECOND_NS: u64 = 1_000_000_000;
 /// A duration in the unit of histories.
 pub(crate) fn ns(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap()
+}
+
+/// The length of a long test: the seconds in the environment `variable`, or else `default`.
+pub(crate) fn duration_from_env(variable: &str, default: Duration) -> Duration {
+    match std::env::var(variable) {
+        Ok(seconds) => Duration::from_secs(seconds.parse().unwrap()),
+        Err(_) => default,
+    }
 }
 
 /// Far longer than any step should take. A test that waits this long has found a hang.

@@ -11,13 +11,13 @@ use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::tally::{Outcome, Tally};
+use super::tally::Tally;
 use super::{NODES, Processes};
 use crate::cluster::assert_within_limit;
 use crate::support::http::Connection;
 use crate::support::{
-    Cluster, Granted, Hold, SECOND_NS, assert_within_bucket, assert_within_quota, connected,
-    most_held, now_ns, ns,
+    Cluster, Granted, Hold, Outcome, SECOND_NS, assert_within_bucket, assert_within_quota,
+    connected, most_held, now_ns, ns,
 };
 
 /// Every other version of the policies has the lower limit. Grants are held to the higher one.

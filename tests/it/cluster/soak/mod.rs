@@ -21,7 +21,7 @@ use samples::{Resource, Sample};
 use tally::Tally;
 use tokio::time::sleep;
 
-use crate::support::{Cluster, Stop};
+use crate::support::{Cluster, Stop, duration_from_env};
 
 const NODES: usize = 3;
 
@@ -68,16 +68,9 @@ impl Process {
 /// The process of each node, or `None` while it is being restarted.
 type Processes = Arc<Mutex<[Option<Process>; NODES]>>;
 
-fn duration() -> Duration {
-    match std::env::var("RATELIMIT_SOAK_SECONDS") {
-        Ok(seconds) => Duration::from_secs(seconds.parse().unwrap()),
-        Err(_) => DEFAULT_DURATION,
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limits_hold_and_resources_level_off() {
-    let duration = duration();
+    let duration = duration_from_env("RATELIMIT_SOAK_SECONDS", DEFAULT_DURATION);
     let mut cluster = Cluster::start_with(NODES, 3, &callers::policies(0), SETTINGS).await;
     cluster.wait_in_sync().await;
     let processes = std::array::from_fn(|node| Some(Process::of(&cluster, node)));

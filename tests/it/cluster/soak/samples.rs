@@ -11,8 +11,9 @@ use ratelimit_engine::clock::mono_now;
 use tokio::time::sleep;
 
 use super::growth::percentile;
-use super::tally::{Counts, Tally};
+use super::tally::Tally;
 use super::{NODES, Process, Processes};
+use crate::support::Counts;
 
 /// Does not divide a minute, so that the samples see each phase of the checkpoints and quotas.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(7);

@@ -6,26 +6,13 @@ use std::fmt;
 use parking_lot::Mutex;
 
 use super::callers::Caller;
+use crate::support::{Counts, Outcome};
 
 /// The share of a caller's calls that may fail, because of restarts or a busy machine.
 const MAX_FAILED_PERCENT: u64 = 5;
 
 /// The share of a caller's calls that must be granted, and also the share that must be denied.
 const MIN_DECIDED_PERCENT: u64 = 1;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outcome {
-    Granted,
-    Denied,
-    Failed,
-}
-
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Counts {
-    pub(super) granted: u64,
-    pub(super) denied: u64,
-    pub(super) failed: u64,
-}
 
 #[derive(Debug, Default)]
 pub(super) struct Tally {
@@ -36,12 +23,7 @@ pub(super) struct Tally {
 impl Tally {
     pub(super) fn count(&self, caller: Caller, outcome: Outcome) {
         let mut counts = self.counts.lock();
-        let counts = counts.entry(caller).or_default();
-        match outcome {
-            Outcome::Granted => counts.granted += 1,
-            Outcome::Denied => counts.denied += 1,
-            Outcome::Failed => counts.failed += 1,
-        }
+        counts.entry(caller).or_default().count(outcome);
     }
 
     pub(super) fn add_latency(&self, latency_ns: u64) {
