@@ -88,7 +88,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [mutations, model, chaos, backup, throttled-join, keys, seeds, scale, fuzz, otlp, client, java, lowest-versions, release, upgrade, systemd, container, kubernetes, power-cut, arm64, macos, soak, litellm]
+        stage: [mutations, model, chaos, backup, throttled-join, keys, seeds, scale, fuzz, otlp, client, java, lowest-versions, release, upgrade, systemd, container, kubernetes, power-cut, arm64, macos, soak, rehearsal, litellm]
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container: *container
@@ -111,3 +111,9 @@ jobs:
         with:
           name: soak
           path: target/test-logs/soak.*
+      - name: Keep the application's record and the logs
+        if: always() && matrix.stage == 'rehearsal'
+        uses: actions/upload-artifact@v4
+        with:
+          name: rehearsal
+          path: target/test-logs/rehearsal

@@ -26,6 +26,7 @@ mod partitions;
 mod policy_changes;
 mod power_cut;
 mod quorum_loss;
+mod rehearsal;
 mod replacement;
 mod reservations;
 mod secret_keys;
