@@ -464,7 +464,14 @@ impl Connector for EndpointConnector {
         if self.router.context.has_lost_slot(node, silent_since) {
             return true;
         }
+        let has_ever_lost_slot = self.router.context.has_lost_slot(node, Duration::ZERO);
         let routes = &self.router.state.lock().routes;
+        let is_replica = routes.nodes().iter().any(|replica| replica.id == node);
+        if is_replica && !has_ever_lost_slot {
+            // An unfit node owns nothing, but it still answers. A new client, such as the CLI, sends
+            // its first request through it, and may be unable to resend that.
+            return false;
+        }
         routes.owners().next().is_some() && routes.owners().all(|owner| owner.id != node)
     }
 

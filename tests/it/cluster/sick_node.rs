@@ -58,6 +58,13 @@ async fn a_node_that_keeps_freezing_hands_off_its_slots() {
 
     let history = verify_limits(load).await;
     assert_grants_counted(&client, &history).await;
+
+    // These requests are never resent, so the client must not give up on them in a freeze.
+    for _ in 0..20 {
+        let change = ["override", "set", "long", "acme", "--limit", "5/min"];
+        let (code, output) = cluster.ctl(SICK, &change);
+        assert_eq!(code, Some(0), "{output}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
