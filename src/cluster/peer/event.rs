@@ -23,7 +23,7 @@ pub(crate) enum PeerEvent {
     Disconnected { peer: NodeId },
     /// A frame of the current connection.
     Frame { from: NodeId, frame: PeerFrame },
-    /// Overtakes all other events that are waiting.
+    /// Gossip from a peer.
     Datagram(Datagram),
     /// A peer requests a snapshot. Dropping `chunks` aborts the transfer.
     SnapshotRequested {

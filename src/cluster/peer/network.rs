@@ -244,13 +244,13 @@ impl PeerNetwork {
             }
             tokio::select! {
                 biased;
-                Some(datagram) = self.datagrams_rx.recv() => return PeerEvent::Datagram(datagram),
                 Some(event) = self.events_rx.recv() => self.on_connection_event(event),
+                Some(datagram) = self.datagrams_rx.recv() => return PeerEvent::Datagram(datagram),
             }
         }
     }
 
-    /// Returns a datagram that is waiting, and leaves the other events for [`Self::next`].
+    /// Returns a datagram ahead of the other events, which [`Self::next`] would return first.
     pub(crate) fn take_datagram(&mut self) -> Option<Datagram> {
         self.datagrams_rx.try_recv().ok()
     }
@@ -356,6 +356,10 @@ impl PeerNetwork {
                 self.update_connectivity();
             }
             ConnectorEvent::Disconnected => {
+                // The peer's last datagram may say that it is leaving.
+                while let Some(datagram) = self.take_datagram() {
+                    self.ready.push_back(PeerEvent::Datagram(datagram));
+                }
                 self.disconnect(node);
                 self.update_connector(node);
             }

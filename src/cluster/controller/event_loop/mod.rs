@@ -255,9 +255,9 @@ impl Controller {
                 Input::Stop => return self.coordinator.leave_network(),
             }
 
-            let has_blocked = clock::mono_now().since(began) >= TICK_INTERVAL;
-            if has_blocked && !disk_health::must_pause(&self.engine, self.coordinator.consensus()) {
-                self.answer_gossip().await;
+            if clock::mono_now().since(began) >= TICK_INTERVAL {
+                // The connections run on this thread too, and get no turn while inputs are ready.
+                yield_to_network().await;
             }
 
             self.catalog.reap_tasks();
@@ -269,17 +269,6 @@ impl Controller {
                 self.coordinator.publish_view(self.replacement.obstacle());
             }
         }
-    }
-
-    /// Reads and answers the gossip that has arrived while a slow write blocked this thread.
-    ///
-    /// The connections run on this thread too, and get no turn as long as another input is ready.
-    async fn answer_gossip(&mut self) {
-        yield_to_network().await;
-        while let Some(packet) = self.coordinator.driver_mut().network_mut().take_datagram() {
-            self.coordinator.on_gossip_packet(packet);
-        }
-        yield_to_network().await;
     }
 
     /// Waits for the next input. The arms are in order of priority, and all are cancel safe.
@@ -322,6 +311,7 @@ impl Controller {
         while let Some(heartbeat) = self.streams.take_heartbeat() {
             self.coordinator.on_replication_event(heartbeat).await;
         }
+        self.answer_gossip().await;
 
         let now = clock::mono_now();
         self.coordinator.tick().await;
@@ -357,6 +347,19 @@ impl Controller {
             let bytes = self.coordinator.driver().transfers().bytes_received();
             self.stall.update(unsettled, bytes, now);
         }
+    }
+
+    /// Handles the gossip that is waiting behind other inputs, and lets the replies go out.
+    async fn answer_gossip(&mut self) {
+        let network = self.coordinator.driver_mut().network_mut();
+        let packets: Vec<_> = std::iter::from_fn(|| network.take_datagram()).collect();
+        if packets.is_empty() {
+            return;
+        }
+        for packet in packets {
+            self.coordinator.on_gossip_packet(packet);
+        }
+        yield_to_network().await;
     }
 
     async fn update_fitness(&mut self, now: MonoTime) {
