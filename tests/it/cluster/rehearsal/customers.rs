@@ -54,9 +54,8 @@ impl Group {
                 break;
             }
             let path = format!("/{}?key={key}&size={}", self.route, self.size);
-            if let Err(error) = application.get(&path) {
-                println!("no response to {path}: {error}");
-            }
+            let response = application.get(&path);
+            assert!(response.is_ok(), "{path}: {:?}", response.err());
             requests += 1;
             thread::sleep(Duration::from_millis(self.pause_ms));
         }

@@ -72,7 +72,7 @@ fn limits_hold_while_an_operator_follows_the_manual() {
         violations.push(format!("{time} {:?}: {}", violation.rule, violation.detail));
     }
     violations.extend(customers::summarize(&requests));
-    violations.extend(population.verify(&operator).err());
+    violations.extend(population.verify(&operator, &requests).err());
     violations.extend(deployment.panics());
 
     fs::write(logs.join("violations.log"), violations.join("\n")).unwrap();

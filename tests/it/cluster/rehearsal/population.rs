@@ -1,10 +1,13 @@
 //! The keys that fill the nodes. Their window is a day long, so they outlast the run.
 
+use std::collections::BTreeMap;
+
 use distributed_rate_limiter::client::{Check, Client};
 use distributed_rate_limiter::{Credentials, Decision, Role};
 
 use super::operator::Operator;
-use crate::support::HANG_TIMEOUT;
+use super::record::Request;
+use crate::support::{HANG_TIMEOUT, Outcome};
 
 const DEFAULT_KEYS: usize = 1_000_000;
 const POLICY: &str = "upload-bytes";
@@ -22,7 +25,7 @@ impl Population {
         let keys = (0..size).map(|number| format!("user-{number}")).collect();
         let population = Self { keys };
         operator.run("ratelimitctl certs client population --dir certs");
-        let granted = population.check_and_count(operator, |decision| decision.allowed);
+        let granted = population.check_and_count(operator, |_, decision| decision.allowed);
         assert_eq!(granted, Ok(size));
         operator.note(&format!("created {size} keys"));
         operator.wait_until_healthy();
@@ -33,9 +36,18 @@ impl Population {
         self.keys.len()
     }
 
-    /// Takes a second permit of each key, and fails if any has forgotten its first.
-    pub(super) fn verify(&self, operator: &Operator) -> Result<(), String> {
-        let has_forgotten = |decision: &Decision| decision.limit - decision.remaining < 2;
+    /// Takes a second permit of each key, and fails if any has forgotten its first, or an upload.
+    pub(super) fn verify(&self, operator: &Operator, requests: &[Request]) -> Result<(), String> {
+        let mut uploads = BTreeMap::<&str, u64>::new();
+        for request in requests {
+            if request.policy == POLICY && request.outcome == Outcome::Granted {
+                *uploads.entry(&request.key).or_default() += request.cost;
+            }
+        }
+        let has_forgotten = |key: &str, decision: &Decision| {
+            let granted = 2 + uploads.get(key).unwrap_or(&0);
+            decision.limit - decision.remaining < granted
+        };
         match self.check_and_count(operator, has_forgotten)? {
             0 => Ok(()),
             lost => Err(format!("{lost} keys have lost their counts")),
@@ -47,7 +59,7 @@ impl Population {
     async fn check_and_count(
         &self,
         operator: &Operator,
-        matches: fn(&Decision) -> bool,
+        matches: impl Fn(&str, &Decision) -> bool,
     ) -> Result<usize, String> {
         let credentials = Credentials::load(operator.dir().join("certs"), Role::Client).unwrap();
         let builder = Client::builder()
@@ -61,7 +73,7 @@ impl Population {
             let checks = batch.iter().map(|key| Check::new(POLICY, key.as_str()));
             for (key, result) in batch.iter().zip(client.check_batch(checks).await) {
                 let decision = result.map_err(|error| format!("{POLICY} {key}: {error}"))?;
-                count += usize::from(matches(&decision));
+                count += usize::from(matches(key, &decision));
             }
         }
         Ok(count)

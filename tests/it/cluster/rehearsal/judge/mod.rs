@@ -4,7 +4,6 @@ mod history;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::time::Duration;
 
 use history::History;
@@ -60,7 +59,7 @@ pub(super) fn judge(
     }
     for change in changes {
         if let Some(error) = &change.error
-            && !is_in_grace_period(&change.during_ns, faults_ns)
+            && !is_in_grace_period(change.during_ns.end, faults_ns)
         {
             violations.push(Violation {
                 at_ns: change.during_ns.start,
@@ -109,9 +108,8 @@ fn broken_rules(
         }
     }
 
-    let during_ns = request.arrived_ns..request.ended_ns;
-    if request.outcome == Outcome::Failed && !is_in_grace_period(&during_ns, faults_ns) {
-        let took = Duration::from_nanos(during_ns.end - during_ns.start);
+    if request.outcome == Outcome::Failed && !is_in_grace_period(request.ended_ns, faults_ns) {
+        let took = Duration::from_nanos(request.ended_ns - request.arrived_ns);
         broken.push((
             Rule::ErrorsOnlyAfterAFault,
             format!("failed after {took:.1?}"),
@@ -120,8 +118,8 @@ fn broken_rules(
     broken
 }
 
-fn is_in_grace_period(call_ns: &Range<u64>, faults_ns: &[u64]) -> bool {
+fn is_in_grace_period(failed_ns: u64, faults_ns: &[u64]) -> bool {
     faults_ns
         .iter()
-        .any(|&fault_ns| fault_ns <= call_ns.end && call_ns.start <= fault_ns + ns(GRACE_PERIOD))
+        .any(|&fault_ns| (fault_ns..=fault_ns + ns(GRACE_PERIOD)).contains(&failed_ns))
 }

@@ -108,8 +108,8 @@ fn errors_are_tolerated_only_for_thirty_seconds_after_a_fault() {
     let error_at = |second| verdict("api", &[(second, 1, Failed)], &[]);
     assert_eq!(error_at(999), [ErrorsOnlyAfterAFault]);
     assert_eq!(error_at(1000), []);
-    assert_eq!(error_at(1030), []);
-    assert_eq!(error_at(1031), [ErrorsOnlyAfterAFault]);
+    assert_eq!(error_at(1029), []);
+    assert_eq!(error_at(1030), [ErrorsOnlyAfterAFault]);
 }
 
 #[test]
