@@ -67,7 +67,8 @@ impl<'a, 'd> Events<'a, 'd> {
         self.faults_ns
     }
 
-    /// Runs one round, and further events until `duration` is over. Panics if a step fails.
+    /// Runs every event once, and then repeats them until `duration` is over.
+    /// Panics if a step fails.
     pub(super) fn run(&mut self, duration: Duration) {
         let started = mono_now();
         let elapsed = || mono_now().since(started);

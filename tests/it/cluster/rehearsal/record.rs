@@ -28,7 +28,8 @@ impl Request {
     }
 }
 
-/// A request with two policies appears twice, unless only one of them has denied it.
+/// Returns one `Request` for each policy of each line. A denied request appears only under the
+/// policies that denied it.
 pub(super) fn parse(record: &str) -> Vec<Request> {
     let number = |value: &Value| value.as_u64().unwrap();
     let mut requests = Vec::new();

@@ -193,9 +193,8 @@ function codeList(names: string[]): string {
   return names.map((name) => `\`${name}\``).join(", ");
 }
 
-/** Returns a table of the differences from Redis, followed by a list of what is the same. */
+/** Returns a table of the differences from Redis, and the sentence that follows it. */
 function tableOf({ cases, inapplicable }: Host<object>): string {
-  const same = new Set<string>();
   const labelsByNote = new Map<string, Set<string>>();
   const addDifference = (note: string, labels: string[]) => {
     labelsByNote.set(note, new Set([...(labelsByNote.get(note) ?? []), ...labels]));
@@ -205,7 +204,6 @@ function tableOf({ cases, inapplicable }: Host<object>): string {
     const labels = labelOf(testCase).split(", ");
     assert.ok(note || !(refused || stricter), `${labels} differs from Redis, and needs a note`);
     if (note) addDifference(note, labels);
-    else for (const label of labels) same.add(label);
   }
   for (const [name, note] of Object.entries(inapplicable)) addDifference(note, [codeList([name])]);
 
@@ -213,13 +211,7 @@ function tableOf({ cases, inapplicable }: Host<object>): string {
     ([note, labels]) => `| ${[...labels].join(", ")} | ${note} |\n`,
   );
   const table = `| Option or method | Difference from Redis |\n|---|---|\n${rows.join("")}`;
-  const rest = `The other options and methods work as they do with Redis: ${[...same].join(", ")}.`;
-  return `${table}\n${wrap(rest)}`;
-}
-
-/** Breaks a paragraph into lines of up to 100 columns. */
-function wrap(paragraph: string): string {
-  return paragraph.replace(/(.{1,100})(?: |$)/g, "$1\n");
+  return `${table}\nThe other options and methods work as they do with Redis.\n`;
 }
 
 /** Requests from addresses of one IPv6 /64, of another in the same /56, and of another /56. */

@@ -48,8 +48,9 @@ impl<'a> History<'a> {
 
     /// The usage that the key has certainly reached when the handler of `grant` starts.
     ///
-    /// Grants under another plan count too, since a key keeps its usage. A bucket keeps it only up
-    /// to the new burst, so it is held to the grants of its own plan, across all changes.
+    /// Grants under another plan count too, since a key keeps its usage. A bucket is the exception,
+    /// because a downgrade caps its usage at the new burst. For a bucket, only those grants count
+    /// that were certainly made under the same plan as `grant`.
     pub(super) fn least_usage_after(&self, grant: &Request, limit: Limit) -> u64 {
         let now_ns = grant.decided_ns();
         let grants = self
