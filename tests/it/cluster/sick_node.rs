@@ -1,5 +1,8 @@
 //! One of three nodes is sick but alive. The simulator has more kinds and degrees of sickness.
 
+use std::thread;
+use std::time::Duration;
+
 use super::{assert_grants_counted, eventually_async, load, policies, random, verify_limits};
 use crate::support::http::get;
 use crate::support::{Cluster, Freezer, Machine, Storage};
@@ -60,11 +63,18 @@ async fn a_node_that_keeps_freezing_hands_off_its_slots() {
     assert_grants_counted(&client, &history).await;
 
     // These requests are never resent, so the client must not give up on them in a freeze.
-    for _ in 0..20 {
+    // A freeze interrupts about one in fifty.
+    let change_plan = || {
         let change = ["override", "set", "long", "acme", "--limit", "5/min"];
         let (code, output) = cluster.ctl(SICK, &change);
         assert_eq!(code, Some(0), "{output}");
-    }
+    };
+    thread::scope(|scope| {
+        for _ in 0..200 {
+            scope.spawn(change_plan);
+            thread::sleep(Duration::from_millis(43));
+        }
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
