@@ -208,12 +208,21 @@ fn hot_key(trial: &mut Trial) {
 /// Nothing waits for the sick node to recover, although each quorum now needs it.
 fn second_loss(trial: &mut Trial, lose: fn(&mut World)) {
     trial.run_for(GRACE, |_, id| id == VICTIM);
+    // Before a node counts as unfit, its third of the slots may fail over and return.
+    trial.expect_moves_per_slot(2);
+
+    let is_lost = |&slot: &Slot| trial.world.owner(slot) == Some(SECOND_VICTIM);
+    let lost_slots = Slot::all().filter(is_lost).count();
+    let earlier_moves = trial.moves();
     lose(&mut trial.world);
     trial.run_for(GRACE, |_, id| id == VICTIM);
     trial.report();
-    // A third of the slots leave the sick node, and then half of them leave the lost one. None of
-    // those may go by way of the sick node.
-    trial.expect_moves_per_slot(1);
+
+    // No slot may go by way of the sick node.
+    let moves = trial.moves() - earlier_moves;
+    if moves > lost_slots {
+        violation("stability", format!("{moves} moves of {lost_slots} slots"));
+    }
     if owns_slots(&trial.world, SECOND_VICTIM) {
         violation("availability", "a lost node still owns slots");
     }
