@@ -55,7 +55,7 @@ use crate::start_error::StartError;
 use crate::transfer::{OutgoingTransfers, TransferPart};
 use crate::vitals::VitalsMonitor;
 
-/// Scheduler yields after which the messages that have already arrived are in their queues. The
+/// How many times to yield so that messages which have already arrived reach their queues. The
 /// QUIC endpoint, the connection and the stream reader each need one to pass a message along.
 ///
 /// There is no event to wait for instead: often no message is on its way, and tokio's shortest

@@ -198,6 +198,7 @@ impl Fitness {
         self.peers.retain(|peer, _| observed.peers.contains(peer));
         self.latest = observed;
 
+        // Without any report, the peers count as healthy, so that a slow node remains unfit.
         let worst_peer = self.peers.values().map(|peer| peer.report.stall_percent);
         self.slowness
             .record(self.latest.stalls, worst_peer.max().unwrap_or(0));
