@@ -24,7 +24,7 @@ RUN mkdir skeleton \
  && stubs=$(find src tests -name lib.rs; ls src/bin/*.rs benches/*.rs) \
  && cp --parents Cargo.toml Cargo.lock src/*/Cargo.toml tests/*/Cargo.toml .cargo/config.toml \
         tools/setup tools/cc tools/cxx $stubs skeleton \
- && for stub in $stubs; do echo 'pub fn main() {}' >"skeleton/$stub"; done
+ && for stub in $stubs; do echo '#![allow(missing_docs)] pub fn main() {}' >"skeleton/$stub"; done
 
 FROM toolchain AS build
 COPY --from=skeleton /src/skeleton .
