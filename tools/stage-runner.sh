@@ -50,29 +50,36 @@ run_stage() {
   } 2>&1 | tee "$logs/$1.log"
 }
 
-# Many tests mostly wait, so the lints run beside them at the lowest priority. They need their own
-# build directory, because Cargo locks it.
-run_lint_stage() {
-  CARGO_TARGET_DIR=$target/lint run_stage "$1"
+run_stages() {
+  local stage
+  for stage; do
+    run_stage "$stage"
+  done
 }
 
-start_lints_in_background() {
+# Runs stages on the CPU time that is left while the tests of real processes wait. They may get
+# none for minutes, so they must not depend on the clock.
+start_in_background() {
+  background_stages=("$@")
   # Job control gives them a process group, which can be stopped as a whole.
   set -m
   (
-    renice -n 19 -p "$BASHPID"
-    run_lint_stage lint
-    run_lint_stage docs
+    chrt --idle --pid 0 "$BASHPID"
+    run_stages "$@"
   ) </dev/null >/dev/null &
-  lints=$!
+  background_job=$!
   set +m
-  trap 'kill -- "-$lints" 2>/dev/null' EXIT
+  trap 'kill -- "-$background_job" 2>/dev/null' EXIT
 }
 
-wait_for_lints() {
-  wait "$lints"
+# Waits for those stages, and prints their output.
+wait_for_background() {
+  local stage
+  wait "$background_job"
   trap - EXIT
-  cat "$logs/lint.log" "$logs/docs.log"
+  for stage in "${background_stages[@]}"; do
+    cat "$logs/$stage.log"
+  done
 }
 
 # Prints the verdict of each stage, and repeats nextest's summaries. Fails if any stage has failed.
