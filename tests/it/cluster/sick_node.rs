@@ -69,12 +69,15 @@ async fn a_node_that_keeps_freezing_hands_off_its_slots() {
         let (code, output) = cluster.ctl(SICK, &change);
         assert_eq!(code, Some(0), "{output}");
     };
-    thread::scope(|scope| {
-        for _ in 0..200 {
-            scope.spawn(change_plan);
-            thread::sleep(Duration::from_millis(43));
-        }
-    });
+    // Each round spans a cycle of the freezer. Waiting for its end keeps a backlog from growing.
+    for _round in 0..20 {
+        thread::scope(|scope| {
+            for _ in 0..10 {
+                scope.spawn(change_plan);
+                thread::sleep(Duration::from_millis(43));
+            }
+        });
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
