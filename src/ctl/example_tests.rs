@@ -39,7 +39,7 @@ fn every_example_is_a_valid_command_line() {
         let examples = examples(&page, program.get_name());
         assert!(!examples.is_empty(), "{}", program.get_name());
         for example in examples {
-            let words = shlex::split(&example).expect("the quotes are closed");
+            let words = shell_words::split(&example).expect("the quotes are closed");
             if let Err(error) = program.clone().try_get_matches_from(words) {
                 panic!("`{example}` is rejected:\n{error}");
             }
