@@ -9,6 +9,7 @@ import gzip
 import json
 import os
 import shutil
+import subprocess
 import sys
 import uuid
 from dataclasses import dataclass
@@ -100,11 +101,11 @@ class Node:
 
         def answer():
             self.assert_running()
-            result = attempt([*self.cli, "--output", "json", *arguments])
+            result = attempt([*self.cli, "--output", "json", *arguments], stderr=subprocess.PIPE)
             is_unavailable = result.returncode == 3
             if is_unavailable:
                 return None
-            assert result.returncode == 0, f"{arguments}: {result.stdout}"
+            assert result.returncode == 0, f"{arguments}: {result.stdout}{result.stderr}"
             return json.loads(result.stdout)
 
         return eventually(f"{self.address} answers {arguments}", answer)

@@ -30,13 +30,13 @@ def use_programs(part):
     os.environ["PATH"] = os.pathsep.join([*map(str, directories), os.environ["PATH"]])
 
 
-def attempt(command, **options):
-    """Runs a list of arguments, or a script for bash. The result's `stdout` has both streams."""
+def attempt(command, *, stderr=subprocess.STDOUT, **options):
+    """Runs a list of arguments, or a script for bash. By default, `stdout` has both streams."""
     arguments = ["bash", "-ec", command] if isinstance(command, str) else command
     return subprocess.run(
         arguments,
         stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
+        stderr=stderr,
         text=True,
         timeout=TIMEOUT_S,
         check=False,
