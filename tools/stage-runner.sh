@@ -41,13 +41,29 @@ has_privileges() {
 } 2>/dev/null
 
 # Runs a stage, and writes its output to $logs/STAGE.log and its verdict to $logs/STAGE.result.
+# The verdict has the wall time, and the CPU time of all the processes that the stage waited for.
 run_stage() {
-  local result=ok started=$SECONDS
+  local result=ok
+  local TIMEFORMAT='%0R %0U %0S'
+  local wall user system
   {
     printf '\n== %s\n' "$1"
-    "stage_${1//-/_}"
-    printf '%-12s %-8s %4d s\n' "$1" "$result" $((SECONDS - started)) | tee "$logs/$1.result"
+    { time "stage_${1//-/_}" 2>&1; } 2>"$logs/$1.time"
+    read -r wall user system <"$logs/$1.time"
+    printf '%-16s %-8s %5d s wall %5d s CPU\n' "$1" "$result" "$wall" $((user + system)) \
+      >"$logs/$1.result"
   } 2>&1 | tee "$logs/$1.log"
+
+  print_slowest_tests "$logs/$1.log" | tee -a "$logs/$1.log"
+  tee -a "$logs/$1.log" <"$logs/$1.result"
+}
+
+# Prints the ten slowest tests in a log of nextest, whose lines read `PASS [  1.234s] (1/9) NAME`.
+print_slowest_tests() {
+  sed -nE 's/^ +(PASS|FAIL|LEAK|TIMEOUT) \[ *([0-9.]+)s\] +(\([ 0-9/]+\) +)?/\2 /p' "$1" |
+    sort --unique --key=2 |
+    sort --reverse --numeric-sort |
+    awk 'NR == 1 { print "slowest tests:" } NR <= 10 { printf "%8.1f s  %s %s\n", $1, $2, $3 }'
 }
 
 run_stages() {
