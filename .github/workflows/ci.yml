@@ -76,7 +76,7 @@ jobs:
       - uses: actions/checkout@v4
         with: {persist-credentials: false}
       - uses: mamba-org/setup-micromamba@v2
-      - run: tools/install-tool osv-scanner
+      - run: tools/internal/install-tool osv-scanner
       - name: Look up the dependencies for Rust, npm, Python and Go
         run: |
           git ls-files '*Cargo.lock' '*package-lock.json' '*requirements*.txt' '*go.mod' |

@@ -89,7 +89,7 @@ jobs:
         run: python3 tests/it/third_party/wheels.py target/packages/*.whl target/sdks/*.whl
       - name: Write the SBOM of the crates and of RocksDB's libraries
         run: |
-          tools/install-tool syft
+          tools/internal/install-tool syft
           mkdir target/sbom
           cp Cargo.lock target/sbom
           if [ -s .cargo/prebuilt-rocksdb.toml ]; then
@@ -126,7 +126,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - name: Write the SBOM of the image's Debian packages
         run: |
-          tools/install-tool syft
+          tools/internal/install-tool syft
           target/tools/bin/syft "docker:ratelimit:$VERSION" \
             --output "spdx-json=image-$VERSION-linux-$(uname -m).spdx.json"
       - uses: actions/upload-artifact@v4

@@ -23,7 +23,7 @@ COPY . .
 RUN mkdir skeleton \
  && stubs=$(find src tests -name lib.rs; ls src/bin/*.rs benches/*.rs) \
  && cp --parents Cargo.toml Cargo.lock src/*/Cargo.toml tests/*/Cargo.toml .cargo/config.toml \
-        tools/setup tools/cc tools/cxx $stubs skeleton \
+        tools/setup tools/internal/cc tools/internal/cxx $stubs skeleton \
  && for stub in $stubs; do echo '#![allow(missing_docs)] pub fn main() {}' >"skeleton/$stub"; done
 
 FROM toolchain AS build

@@ -52,7 +52,7 @@ stage_arm64() {
     cannot_run "the arm64 stage, which needs root on an x86-64 machine"
     return
   fi
-  require "the toolchain for ARM64" tools/install-deployment-programs arm64 || return
+  require "the toolchain for ARM64" tools/internal/install-deployment-programs arm64 || return
   # A user namespace has a binfmt_misc of its own, so the emulator is registered only there.
   local sandbox=(tests/deployments/sandbox unshare --user --map-root-user --mount)
   if ! "${sandbox[@]}" mount -t binfmt_misc none /proc/sys/fs/binfmt_misc; then

@@ -3,13 +3,14 @@
 # tools/test reads this file, and provides the variables and functions that are not defined here.
 
 # run_deployment NAME PART...: runs tests/deployments/NAME.py on packages of a release build. The
-# parts are those of tools/install-deployment-programs.
+# parts are those of tools/internal/install-deployment-programs.
 run_deployment() {
   if ! tests/deployments/sandbox true; then
     cannot_run "the $1 stage, which needs root, iproute2 and a writable /sys/fs/cgroup"
     return
   fi
-  require "the programs of the $1 stage" tools/install-deployment-programs "${@:2}" || return
+  require "the programs of the $1 stage" tools/internal/install-deployment-programs "${@:2}" ||
+    return
   build_release || return
   rm -rf target/deployments/packages
   local packages=(tarball deb)
@@ -29,6 +30,6 @@ stage_container() {
 
 stage_kubernetes() {
   run_deployment kubernetes docker kubernetes
-  require "the third-party programs" tools/install-test-programs || return
+  require "the third-party programs" tools/internal/install-test-programs || return
   nextest --test it -E 'test(/^third_party::zones::/)'
 }

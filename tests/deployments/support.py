@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-# The output of tools/install-deployment-programs.
+# The output of tools/internal/install-deployment-programs.
 PROGRAMS = ROOT / "target/deployments"
 # The output of tools/release.
 PACKAGES = PROGRAMS / "packages"
@@ -23,7 +23,7 @@ TIMEOUT_S = 300
 
 
 def use_programs(part):
-    """Puts the programs of one part of tools/install-deployment-programs first on the PATH."""
+    """Puts one part of tools/internal/install-deployment-programs first on the PATH."""
     directories = [
         PROGRAMS / part / name for name in ["conda/bin", "debian/usr/bin", "debian/usr/sbin"]
     ]

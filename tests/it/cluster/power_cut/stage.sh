@@ -31,7 +31,7 @@ stage_power_cut() {
     cannot_run "the power-cut stage, which needs root, for mounts and namespaces"
     return
   fi
-  require "e2fsprogs and xfsprogs" tools/install-deployment-programs ext4 || return
+  require "e2fsprogs and xfsprogs" tools/internal/install-deployment-programs ext4 || return
   if ! can_cut_power; then
     cannot_run "the power-cut stage, which needs three free loop devices and a kernel with ext4"
     return

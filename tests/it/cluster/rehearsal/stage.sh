@@ -3,8 +3,8 @@
 # tools/test reads this file, and provides the variables and functions that are not defined here.
 
 stage_rehearsal() {
-  # In a shell of its own, because tools/toolchains.sh has another function named `require`.
-  step sh -ec '. tools/toolchains.sh
+  # In a shell of its own, because toolchains.sh has another function named `require`.
+  step sh -ec '. tools/internal/toolchains.sh
     require_python
     { command -v curl && command -v openssl; } >/dev/null || install_from_debian curl openssl
     src/sdk/python/make-venv' || return

@@ -3,7 +3,7 @@
 # tools/test reads this file, and provides the variables and functions that are not defined here.
 
 stage_soak() {
-  require gnuplot tools/install-gnuplot || return
+  require gnuplot tools/internal/install-gnuplot || return
   local samples=$target/tmp/soak.csv
   rm -f "$samples" "$logs/soak.csv" "$logs/soak.svg"
   nextest --test it --no-capture -E 'test(/^cluster::soak::limits_hold/)'
