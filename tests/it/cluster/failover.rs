@@ -11,8 +11,10 @@ use super::{
     add_key, assert_grants_counted, assert_no_errors, eventually_async, load, policies, random,
     verify_limits, wait_for_decisions,
 };
-use crate::support::http::get;
-use crate::support::{Cluster, HANG_TIMEOUT, Load, now_ns, write_until_storage_fails};
+use crate::support::http::{Connection, get};
+use crate::support::{
+    Cluster, HANG_TIMEOUT, Load, now_ns, until_available, write_until_storage_fails,
+};
 
 /// Starts a cluster with three replicas and waits until all are in sync.
 async fn replicated(nodes: usize) -> Cluster {
@@ -63,14 +65,49 @@ async fn the_keys_of_a_killed_node_are_served_by_others_with_all_counts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_owner_is_replaced_and_grants_nothing_when_it_resumes() {
     let mut random = random("a_paused_owner_is_replaced");
-    let mut cluster = replicated(3).await;
+    let policies = policies() + "[policy.once]\nlimit = \"1/hour\"\n";
+    let cluster = Cluster::start_replicated(3, 3, &policies).await;
+    cluster.wait_in_sync().await;
     let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random);
     wait_for_decisions(&load, 1_500).await;
-    cluster.node_mut(1).signal("STOP");
+
+    let keys = cluster.keys_of(1, 10).await;
+    let mut connections = Vec::new();
+    for _ in &keys {
+        let mut connection = Connection::open(cluster.http(1)).await;
+        connection.get("/readyz").await.unwrap();
+        connections.push(connection);
+    }
+
+    // The new owners spend the keys, while the old one still takes them for unused.
+    cluster.node(1).signal("STOP");
     served_again(&client, &load, now_ns()).await;
-    cluster.node_mut(1).signal("CONT");
+    for key in &keys {
+        while until_available(async || client.check("once", key).await)
+            .await
+            .allowed
+        {}
+    }
+
+    // These checks wait in the old owner's sockets, and are among the first things that it reads.
+    for (connection, key) in connections.iter_mut().zip(&keys) {
+        let start = format!("GET /v1/check/once?key={key}");
+        connection.write_request(&start, &[], "").await.unwrap();
+    }
+    cluster.node(1).signal("CONT");
+    for connection in &mut connections {
+        let reply = connection.read_reply().await.unwrap();
+        assert!([429, 503].contains(&reply.status), "{reply:?}");
+    }
+
+    // It takes its slots back with the counts that it has missed.
     cluster.wait_balanced().await;
+    for key in &keys {
+        let path = format!("/v1/check/once?key={key}&timeout_ms=30000");
+        let reply = get(cluster.http(1), &path, &[]);
+        assert_eq!(reply.status, 429, "{reply:?}");
+    }
     wait_for_decisions(&load, 1_500).await;
     let history = verify_limits(load).await;
     assert_grants_counted(&client, &history).await;
@@ -100,14 +137,7 @@ async fn a_client_that_cannot_reach_an_owner_is_served_by_it_through_the_replica
     let cluster = replicated(3).await;
     let unreachable = cluster.admin(1).await.ring().await.unwrap().node;
     let admin = cluster.admin(0).await;
-    let mut keys = Vec::new();
-    for n in 0..60 {
-        let key = format!("key-{n}");
-        let owner = admin.owner(&key).await.unwrap().owner;
-        if owner.is_some_and(|owner| owner.node == unreachable) {
-            keys.push(key);
-        }
-    }
+    let keys = cluster.keys_of(1, 20).await;
     let builder = cluster
         .client_with_endpoints(&[0])
         .retry_policy(RetryPolicy::AtMostOnce);

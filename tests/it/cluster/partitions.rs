@@ -30,17 +30,31 @@ async fn a_partition_between_two_nodes_never_exceeds_a_limit() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_cannot_reach_an_owner_relays_through_a_third() {
-    let settings = "[http]\nlisten = \"127.0.0.1:0\"\n";
-    let cluster = Cluster::start_with(3, 3, &policies(), settings).await;
+    let cluster = Cluster::start_replicated(3, 3, &policies()).await;
     cluster.wait_in_sync().await;
+    let keys = cluster.keys_of(0, 30).await;
+    let third = cluster.admin(2).await;
+    let owners = async || {
+        let mut owners = Vec::new();
+        for key in &keys {
+            let owner = third.owner(key).await.unwrap().owner.unwrap();
+            owners.push((owner.node, owner.epoch));
+        }
+        owners
+    };
+    let owners_before = owners().await;
+
     cluster.partition(0, 1);
     let http = cluster.http(1);
-    let is_decided = |n: u32| {
-        let path = format!("/v1/check/long?key=key-{n}&timeout_ms=1000");
+    let is_granted = |key: &String| {
+        let path = format!("/v1/check/long?key={key}&timeout_ms=1000");
         get(http, &path, &[]).status == 200
     };
     // Checks time out until the node detects that the owner is unreachable.
-    eventually_async("all keys are decided", || (0..100).all(is_decided)).await;
+    eventually_async("all keys are granted", || keys.iter().all(is_granted)).await;
+
+    // After a failover, the checks would have been granted without a relay.
+    assert_eq!(owners().await, owners_before);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

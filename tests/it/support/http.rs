@@ -136,12 +136,27 @@ impl Connection {
         headers: &[&str],
         body: &str,
     ) -> std::io::Result<Reply> {
-        let request = encode(start, headers, body);
-        self.0.write_all(request.as_bytes()).await?;
-        tokio::time::timeout(HANG_TIMEOUT, self.read_reply()).await?
+        self.write_request(start, headers, body).await?;
+        self.read_reply().await
     }
 
-    async fn read_reply(&mut self) -> std::io::Result<Reply> {
+    /// The first half of [`Self::send`], which does not need the node to run.
+    pub(crate) async fn write_request(
+        &mut self,
+        start: &str,
+        headers: &[&str],
+        body: &str,
+    ) -> std::io::Result<()> {
+        let request = encode(start, headers, body);
+        self.0.write_all(request.as_bytes()).await
+    }
+
+    /// The second half of [`Self::send`].
+    pub(crate) async fn read_reply(&mut self) -> std::io::Result<Reply> {
+        tokio::time::timeout(HANG_TIMEOUT, self.read_head_and_body()).await?
+    }
+
+    async fn read_head_and_body(&mut self) -> std::io::Result<Reply> {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             if self.0.read_line(&mut head).await? == 0 {

@@ -67,6 +67,24 @@ impl Cluster {
         }
     }
 
+    /// Returns `count` keys that a node owns, by its own view.
+    pub(crate) async fn keys_of(&self, index: usize, count: usize) -> Vec<String> {
+        let admin = self.admin(index).await;
+        let node = admin.ring().await.unwrap().node;
+        let mut keys = Vec::new();
+        for number in 0..SLOTS {
+            let key = format!("owned-{number}");
+            let owner = admin.owner(&key).await.unwrap().owner;
+            if owner.is_some_and(|owner| owner.node == node) {
+                keys.push(key);
+            }
+            if keys.len() == count {
+                return keys;
+            }
+        }
+        unreachable!("node {index} owns only {keys:?}");
+    }
+
     /// Returns the index and status of each running node.
     pub(crate) async fn statuses(&self) -> Vec<(usize, NodeStatus)> {
         let mut statuses = Vec::new();
