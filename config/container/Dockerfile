@@ -22,7 +22,7 @@ FROM toolchain AS skeleton
 COPY . .
 RUN mkdir skeleton \
  && stubs=$(find src tests -name lib.rs; ls src/bin/*.rs benches/*.rs) \
- && cp --parents Cargo.toml Cargo.lock src/*/Cargo.toml tests/*/Cargo.toml .cargo/config.toml \
+ && cp --parents Cargo.toml Cargo.lock src/*/Cargo.toml tests/*/Cargo.toml .cargo/*.toml \
         tools/setup tools/internal/cc tools/internal/cxx $stubs skeleton \
  && for stub in $stubs; do echo '#![allow(missing_docs)] pub fn main() {}' >"skeleton/$stub"; done
 
