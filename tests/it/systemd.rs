@@ -98,8 +98,11 @@ async fn a_node_says_that_it_drains_and_pings_until_it_has_stopped() {
     let (node, systemd) = spawn_service(cluster.command(1));
     systemd.wait_for("STATUS=serving on ");
 
-    let (code, printed) = cluster.ctl(1, &["node", "drain"]);
-    assert_eq!(code, Some(0), "{printed}");
+    // The node serves its own slots before it has heard from the one that must take them.
+    eventually("the node drains", || {
+        let (code, _) = cluster.ctl(1, &["node", "drain"]);
+        code == Some(0)
+    });
     systemd.wait_for("STATUS=draining");
 
     // It stays for some seconds, so that load balancers notice.

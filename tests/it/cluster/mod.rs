@@ -103,9 +103,12 @@ async fn eventually_async(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Stops the load and returns its history. Asserts that no window exceeds its limit, and that the
-/// load was heavy enough to show it.
+/// Stops the load once it has done enough to prove something, and returns its history. Asserts that
+/// no window exceeds its limit.
 async fn verify_limits(load: Load) -> History {
+    // On a slow machine, the short windows rarely fill, and the denials come later.
+    let is_enough = || load.grants() > 500 && load.denials() > 500;
+    eventually_async("many checks are granted, and many denied", is_enough).await;
     let history = load.stop().await;
     println!(
         "{} granted, {} denied, {} failed {:?}, slowest {} ms",
@@ -114,10 +117,6 @@ async fn verify_limits(load: Load) -> History {
         history.failed,
         &history.failures[..history.failures.len().min(5)],
         history.slowest_ns / 1_000_000
-    );
-    assert!(
-        history.grants().count() > 500 && history.denied > 500,
-        "the load was too light to prove anything"
     );
     for ((policy, key), granted) in &history.granted {
         let (_, limit) = LIMITS.iter().find(|(name, _)| name == policy).unwrap();

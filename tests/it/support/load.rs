@@ -41,7 +41,8 @@ pub(crate) struct Load {
 #[derive(Debug, Default)]
 struct Shared {
     stop: AtomicBool,
-    decisions: AtomicU64,
+    grants: AtomicU64,
+    denials: AtomicU64,
     key_stats: Mutex<BTreeMap<PolicyKey, KeyStats>>,
 }
 
@@ -109,7 +110,17 @@ impl Load {
 
     /// Number of decisions so far.
     pub(crate) fn decisions(&self) -> u64 {
-        self.shared.decisions.load(Ordering::Relaxed)
+        self.grants() + self.denials()
+    }
+
+    /// Number of decisions so far that have allowed their check.
+    pub(crate) fn grants(&self) -> u64 {
+        self.shared.grants.load(Ordering::Relaxed)
+    }
+
+    /// Number of decisions so far that have denied their check.
+    pub(crate) fn denials(&self) -> u64 {
+        self.shared.denials.load(Ordering::Relaxed)
     }
 
     pub(crate) fn key_stats(&self) -> BTreeMap<PolicyKey, KeyStats> {
@@ -204,7 +215,12 @@ impl Worker {
                 if decision.is_degraded() {
                     self.fail(&policy_key, call, DEGRADED.to_owned());
                 } else {
-                    self.shared.decisions.fetch_add(1, Ordering::Relaxed);
+                    let count = if decision.allowed {
+                        &self.shared.grants
+                    } else {
+                        &self.shared.denials
+                    };
+                    count.fetch_add(1, Ordering::Relaxed);
                     self.history.denied += u64::from(!decision.allowed);
                     let permits = if decision.allowed { call.cost } else { 0 };
                     self.shared.decided(&policy_key, call.received_ns, permits);
