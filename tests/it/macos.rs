@@ -1,9 +1,17 @@
 //! The scripts' branches for macOS, with stand-ins for its programs.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Command, Output};
+
+/// Writes the file in a child process. If this process had it open, so would a child that another
+/// test starts at that moment, and Linux does not run a program that is open for writing.
+fn write_program(path: &Path, text: &str) {
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", r#"printf %s "$1" >"$2"; chmod +x "$2""#, "sh", text]);
+    assert!(shell.arg(path).status().unwrap().success());
+}
 
 /// Runs a copy of `tools/dev`. The `PATH` has only the programs that the scripts may use on macOS.
 fn run_dev(has_developer_tools: bool) -> Output {
@@ -14,7 +22,7 @@ fn run_dev(has_developer_tools: bool) -> Output {
     }
     for script in ["tools/dev", "tools/build", "tools/setup"] {
         let original = Path::new(env!("CARGO_MANIFEST_DIR")).join(script);
-        fs::copy(original, root.join(script)).unwrap();
+        write_program(&root.join(script), &fs::read_to_string(original).unwrap());
     }
     symlink("/usr/bin/dirname", root.join("bin/dirname")).unwrap();
 
@@ -25,9 +33,7 @@ fn run_dev(has_developer_tools: bool) -> Output {
         ("bin/cargo", "echo cargo $1"),
         ("target/debug/ratelimitd", "echo ratelimitd $*"),
     ] {
-        let path = root.join(program);
-        fs::write(&path, format!("#!/bin/sh\n{body}\n")).unwrap();
-        fs::set_permissions(&path, Permissions::from_mode(0o755)).unwrap();
+        write_program(&root.join(program), &format!("#!/bin/sh\n{body}\n"));
     }
 
     let mut dev = Command::new(root.join("tools/dev"));

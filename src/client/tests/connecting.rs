@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{ALPN_CLIENT, HelloResponse, VERSIONS, Welcome};
+use ratelimit_core::runtime::isolate_test;
 use ratelimit_core::types::{NodeId, Role, Source};
 use ratelimit_transport::CloseCode;
 use ratelimit_transport::certs::CertificateAuthority;
@@ -405,6 +406,10 @@ async fn reconnect_now_restarts_a_slow_attempt_only_once() {
 
 #[tokio::test]
 async fn closing_the_connection_to_a_former_owner_is_logged_at_debug_level() {
+    // If another test reached the line first, `tracing` would remember that nobody wants it.
+    if !isolate_test("closing_the_connection_to_a_former_owner") {
+        return;
+    }
     let log = tempfile::NamedTempFile::new().unwrap();
     let lines = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::DEBUG)

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use ratelimit_core::protocol::client::{MAX_WAIT_MS, RequestBody, ResponseBody, WaitRequest};
 use ratelimit_core::protocol::error::{QueueScope, WireError};
+use ratelimit_core::runtime::isolate_test;
 
 use super::fake_node::{FakeNode, Frame, decided, granted, routes};
 
@@ -109,6 +110,10 @@ async fn held_waiters_are_resent_in_order() {
 
 #[test]
 fn an_unreadable_duration_of_a_pause_is_logged_once() {
+    // The last value that was logged belongs to the process.
+    if !isolate_test("an_unreadable_duration_of_a_pause") {
+        return;
+    }
     let log = tempfile::NamedTempFile::new().unwrap();
     let lines = tracing_subscriber::fmt().with_writer(log.reopen().unwrap());
     let _logged = tracing::subscriber::set_default(lines.finish());

@@ -34,7 +34,7 @@ pub fn isolate_test(name: &str) -> bool {
         std::process::Command::new(std::env::current_exe().expect("the test has a path"));
     let output = test
         .env(ALONE, "1")
-        .arg(name)
+        .args([name, "--include-ignored"])
         .output()
         .expect("the test starts");
     let has_passed = String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed");

@@ -97,6 +97,10 @@ mod tests {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     #[test]
     fn freed_blocks_are_returned_even_between_live_allocations() {
+        // The allocator's settings and the resident memory belong to the process.
+        if !ratelimit_core::runtime::isolate_test("freed_blocks_are_returned") {
+            return;
+        }
         let used_kib = || {
             let status = std::fs::read_to_string("/proc/self/status").unwrap();
             let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

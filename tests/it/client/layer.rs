@@ -19,8 +19,8 @@ use http::{HeaderName, HeaderValue, Request, Response};
 use tower_http::cors::{AllowHeaders, AllowMethods, CorsLayer};
 use tower_layer::Layer;
 use tower_service::Service;
-use tracing::Level;
-use tracing::subscriber::DefaultGuard;
+use tracing::subscriber::{DefaultGuard, NoSubscriber};
+use tracing::{Dispatch, Level};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 
@@ -404,6 +404,9 @@ async fn limits_can_depend_on_the_request() {
 struct Warnings {
     count: Arc<AtomicU32>,
     _subscriber: DefaultGuard,
+    /// While a process has only one subscriber, `tracing` asks the thread that first reaches a line
+    /// whether anybody wants it, and that may be another test's thread.
+    _second_subscriber: Dispatch,
 }
 
 impl Warnings {
@@ -419,6 +422,7 @@ impl Warnings {
         Self {
             count,
             _subscriber: tracing::subscriber::set_default(subscriber),
+            _second_subscriber: Dispatch::new(NoSubscriber::default()),
         }
     }
 
