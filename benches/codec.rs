@@ -1,4 +1,5 @@
-//! Encoding and decoding of rows: `cargo bench --features bench --bench codec`.
+//! Encoding and decoding of rows:
+//! `cargo bench -p distributed-rate-limiter --features bench --bench codec`.
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use distributed_rate_limiter::policy::Limits;

@@ -1,5 +1,5 @@
 //! Collecting changes into a commit record, without writing it:
-//! `cargo bench --features bench --bench commit`.
+//! `cargo bench -p distributed-rate-limiter --features bench --bench commit`.
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use rand::rngs::StdRng;

@@ -2,7 +2,7 @@
 //! and in batches of 64, with key strings inside and outside the CPU cache. Batches are measured
 //! under a sliding window, a token bucket and a calendar quota.
 //!
-//! Run with `cargo bench --features bench --bench in_process`.
+//! Run with `cargo bench -p distributed-rate-limiter --features bench --bench in_process`.
 #![expect(clippy::expect_used, reason = "a failed set-up fails the benchmark")]
 
 use std::borrow::Borrow;

@@ -1,4 +1,5 @@
-//! Decisions on one key with a full window: `cargo bench --features bench --bench window`.
+//! Decisions on one key with a full window:
+//! `cargo bench -p distributed-rate-limiter --features bench --bench window`.
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use distributed_rate_limiter::policy::Limits;

@@ -30,7 +30,23 @@ jobs:
       - uses: actions/checkout@v4
         with: {persist-credentials: false}
       - uses: mamba-org/setup-micromamba@v2
+      # Caches the dependencies and their builds. The slow jobs use the same ones.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: tests
+          save-if: ${{ github.event_name == 'push' && github.ref == 'refs/heads/main' }}
       - run: .ci/run
+
+  # The oldest Rust that Cargo.toml promises.
+  msrv:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    container: *container
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false}
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .ci/run --slow msrv
 
   # The README's command, whose build is less optimised than that of the other jobs.
   quick:
@@ -43,6 +59,8 @@ jobs:
         with: {persist-credentials: false}
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run --quick
+      # As a newcomer runs it: in one process for each crate.
+      - run: cargo test --locked
 
   # This job has never been run. Once it has passed, correct what the manual says about macOS.
   # It runs no lints, so it can use the runner's own version of Rust.
@@ -88,7 +106,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [mutations, model, chaos, backup, throttled-join, keys, seeds, scale, fuzz, otlp, client, java, lowest-versions, release, upgrade, systemd, container, kubernetes, power-cut, arm64, macos, soak, rehearsal, litellm]
+        stage: [cluster, simulation, third-party, manual, mutations, model, chaos, backup, throttled-join, keys, seeds, scale, fuzz, otlp, client, msrv, nextjs, java, lowest-versions, release, upgrade, systemd, container, kubernetes, power-cut, arm64, macos, soak, rehearsal, litellm]
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container: *container
@@ -98,6 +116,10 @@ jobs:
       # In the container, the checkout belongs to another user.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: tests
+          save-if: false
       - run: .ci/run --slow ${{ matrix.stage }}
       - name: Keep the inputs that failed
         if: failure() && matrix.stage == 'fuzz'

@@ -44,7 +44,7 @@ run_golden_tests_on_arm64() {
       return 1
     fi
   done
-  cargo_for_arm64 nextest run --profile "$tier" --no-tests fail "${selection[@]}"
+  cargo_for_arm64 nextest run --no-tests fail "${selection[@]}"
 }
 
 stage_arm64() {
@@ -64,7 +64,7 @@ stage_arm64() {
   export QEMU_LD_PREFIX=/usr/aarch64-linux-gnu
   build || return
   step tests/deployments/build-rocksdb-for-arm64 "$target/arm64/rocksdb" || return
-  step cargo_for_arm64 build --locked --bins --examples || return
+  step cargo_for_arm64 build --locked --package distributed-rate-limiter --bins --examples || return
   step "${sandbox[@]}" python3 -B tests/deployments/arm64.py \
     "$binaries" "$target/arm64/aarch64-unknown-linux-gnu/release"
   step run_golden_tests_on_arm64

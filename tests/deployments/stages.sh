@@ -30,6 +30,6 @@ stage_container() {
 
 stage_kubernetes() {
   run_deployment kubernetes docker kubernetes
-  require "the third-party programs" tools/internal/install-test-programs || return
-  nextest --test it -E 'test(/^third_party::zones::/)'
+  require "the third-party programs" tools/internal/install-test-programs --slow || return
+  run_tests_of_this_stage it
 }

@@ -248,6 +248,7 @@ async fn every_change_writes_one_line_with_its_actor_and_both_values() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn no_log_level_flood_or_hostile_key_hides_a_change() {
     let sandbox = Sandbox::new(POLICIES);
     // The first start creates the certificates.
@@ -278,6 +279,7 @@ async fn no_log_level_flood_or_hostile_key_hides_a_change() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_forwarded_change_is_recorded_once_for_the_admin_and_once_for_the_node() {
     let token = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&token, ADMIN_TOKEN).unwrap();

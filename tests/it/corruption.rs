@@ -174,6 +174,7 @@ async fn assert_quarantined(sandbox: &Sandbox) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_flipped_bit_in_the_rows_quarantines_only_their_block() {
     let sandbox = exhausted_and_flushed().await;
     let file = rows_file(sandbox.data());
@@ -205,6 +206,7 @@ async fn a_flipped_bit_in_the_rows_quarantines_only_their_block() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_flipped_byte_in_the_log_quarantines_everything_for_a_window() {
     let sandbox = exhausted(Node::kill).await;
     edit(&largest(with_extension(&sandbox, "log")), |bytes| {
@@ -215,6 +217,7 @@ async fn a_flipped_byte_in_the_log_quarantines_everything_for_a_window() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_wal_truncated_before_its_last_commit_quarantines_everything_for_a_window() {
     let sandbox = exhausted(Node::stop).await;
     // The commits come before the checkpoint's rows, which contain the same counts.
@@ -225,6 +228,7 @@ async fn a_wal_truncated_before_its_last_commit_quarantines_everything_for_a_win
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn truncating_the_wal_at_any_point_frees_no_permit() {
     let sandbox = exhausted(Node::stop).await;
     let log = largest(with_extension(&sandbox, "log"));
@@ -252,6 +256,7 @@ async fn truncating_the_wal_at_any_point_frees_no_permit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_quarantine_survives_a_kill() {
     let sandbox = exhausted(Node::stop).await;
     fs::remove_file(sandbox.data().join("watermark")).unwrap();
@@ -369,6 +374,7 @@ async fn a_second_process_cannot_use_the_same_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn the_first_start_repairs_a_corrupt_block_and_frees_no_permit() {
     let sandbox = exhausted_and_flushed().await;
     let file = rows_file(sandbox.data());

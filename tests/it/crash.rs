@@ -34,11 +34,13 @@ fn policies(durability: &str) -> String {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn kills_never_cause_over_admission_with_process_durability() {
     survives_kills("process");
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn kills_never_cause_over_admission_with_fsync_durability() {
     survives_kills("fsync");
 }

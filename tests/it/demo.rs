@@ -58,6 +58,7 @@ fn fullest_window(output: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn the_limit_holds_while_the_owner_is_killed_and_frozen() {
     let mut demo = Demo::start(&["--svg", "timeline.svg"]);
     demo.wait_for_faults(6);
@@ -74,6 +75,7 @@ fn the_limit_holds_while_the_owner_is_killed_and_frozen() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn the_same_run_fails_with_one_replica_and_no_durability() {
     let mut demo = Demo::start(&["--unsafe"]);
     demo.wait_for_faults(6);
@@ -84,6 +86,7 @@ fn the_same_run_fails_with_one_replica_and_no_durability() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn ctrl_c_while_a_node_is_frozen_leaves_nothing_behind() {
     let mut demo = Demo::start(&["--svg", "timeline.svg"]);
     demo.wait_for_faults(2);
@@ -95,6 +98,7 @@ fn ctrl_c_while_a_node_is_frozen_leaves_nothing_behind() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_closed_terminal_leaves_nothing_behind() {
     let mut demo = Demo::start(&[]);
     assert!(demo.stdout.wait_for("Starting").is_some());
@@ -105,6 +109,7 @@ fn a_closed_terminal_leaves_nothing_behind() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_picture_that_could_not_be_written_is_refused_before_the_run() {
     for path in ["missing/timeline.svg", "."] {
         let (code, output, _) = Demo::start(&["--svg", path]).finish();

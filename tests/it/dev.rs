@@ -10,6 +10,7 @@ use crate::support::http::{Reply, get, is_reachable, send, try_send};
 use crate::support::{DevCluster, Node, eventually, ratelimitd};
 
 #[test]
+#[ignore = "needs curl (tools/test --all)"]
 fn the_banner_shows_that_counts_survive_the_loss_of_their_owner() {
     let mut dev = DevCluster::start("127.0.0.1:0", &["--nodes", "3"]);
     let http = dev.addresses("HTTP");
@@ -64,6 +65,7 @@ fn the_banner_shows_that_counts_survive_the_loss_of_their_owner() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn edited_policies_apply_and_nodes_end_with_a_killed_supervisor() {
     let mut dev = DevCluster::start("127.0.0.1:0", &["--nodes", "2"]);
     assert!(!dev.stdout.contains("kill"), "two nodes cannot lose one");
@@ -81,6 +83,7 @@ fn edited_policies_apply_and_nodes_end_with_a_killed_supervisor() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_node_that_cannot_start_reports_its_error() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
@@ -204,6 +207,7 @@ fn a_test_suite_starts_resets_and_stops_a_node() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_public_address_causes_one_warning() {
     for (http, expected) in [("0.0.0.0:0", 1), ("127.0.0.1:0", 0)] {
         let mut dev = DevCluster::start("127.0.0.1:0", &["--nodes", "2", "--http", http]);

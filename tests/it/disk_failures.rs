@@ -60,7 +60,7 @@ async fn check_until_full(client: &Client) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 async fn a_full_disk_stops_grants_and_loses_no_count() {
     let disk = Disk::mount(48);
     let sandbox = Sandbox::with_data(POLICIES, &disk.path().join("data"));
@@ -131,7 +131,7 @@ async fn a_full_disk_stops_grants_and_loses_no_count() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 async fn a_read_only_directory_is_rejected() {
     let disk = Disk::mount(64);
     let sandbox = Sandbox::with_data(POLICIES, &disk.path().join("data"));
@@ -212,6 +212,7 @@ async fn an_unwritable_log_does_not_affect_the_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_blocked_log_does_not_affect_the_node() {
     let (unread, stderr) = std::io::pipe().unwrap();
     let mut filling = stderr.try_clone().unwrap();

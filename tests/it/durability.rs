@@ -137,7 +137,7 @@ fn ten_hours_ahead() -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 async fn a_monotonic_clock_that_jumps_ahead_between_starts_frees_no_permit() {
     // Before Linux 6.1, a new time namespace applied only to child processes.
     let tried = ten_hours_ahead()
@@ -180,6 +180,7 @@ async fn a_kill_loses_only_the_counts_of_non_durable_policies() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn after_a_kill_a_key_stays_denied_for_the_rest_of_its_window() {
     let sandbox = Sandbox::new(POLICIES);
     let mut node = sandbox.start();
@@ -258,6 +259,7 @@ async fn assert_reservation_outlives_a_kill(durability: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_failed_settle_can_be_retried_after_a_restart() {
     let sandbox = Sandbox::new(POLICIES);
     let mut node = sandbox.start();
@@ -303,6 +305,7 @@ async fn assert_reset_and_refund_outlive_a_kill(policy: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_client_detects_a_restart_without_waiting_for_the_idle_timeout() {
     let sandbox = Sandbox::new(POLICIES);
     let mut node = sandbox.start();
@@ -323,6 +326,7 @@ async fn a_client_detects_a_restart_without_waiting_for_the_idle_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_power_loss_keeps_fsync_grants_and_everything_before_them() {
     const LOSSES: usize = 8;
     let sandbox = Sandbox::new(POLICIES);

@@ -30,6 +30,7 @@ impl RawClient {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn forwarded_checks_are_limited() {
     let cluster = DevCluster::start("127.0.0.1:0", &["--nodes", "2"]);
     let dev = RawClient(cluster.addresses("HTTP")[0]);
@@ -146,6 +147,7 @@ fn the_usage_of_an_inline_key_points_to_the_other_protocol() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn the_printed_endpoints_work_when_listening_on_all_addresses() {
     let dev = DevCluster::start("0.0.0.0:0", &["--nodes", "2"]);
     let endpoints = dev.value("RATELIMIT_ENDPOINTS=");

@@ -97,6 +97,7 @@ pub(crate) fn raise_open_file_limit(connections: usize) {
 }
 
 #[test]
+#[ignore = "needs thousands of open files (tools/test --all)"]
 fn ten_thousand_idle_connections_do_not_block_checks() {
     raise_open_file_limit(IDLE);
     let sandbox = Sandbox::new(POLICY);
@@ -118,6 +119,7 @@ fn ten_thousand_idle_connections_do_not_block_checks() {
 }
 
 #[test]
+#[ignore = "needs thousands of open files (tools/test --all)"]
 fn a_low_open_file_limit_reduces_connections_and_leaves_files_for_storage() {
     let sandbox = Sandbox::new(POLICY);
     let mut prlimit = Command::new("prlimit");
@@ -146,6 +148,7 @@ fn a_low_open_file_limit_reduces_connections_and_leaves_files_for_storage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs thousands of open files (tools/test --all)"]
 async fn the_open_file_limit_does_not_restrict_quic_connections() {
     let sandbox = Sandbox::new(POLICY);
     let mut prlimit = Command::new("prlimit");

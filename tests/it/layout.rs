@@ -28,12 +28,12 @@ const NONDETERMINISTIC: [&str; 14] = [
     "std::thread", "Instant", "SystemTime", "HashMap", "HashSet", "rand::",
 ];
 
-fn root() -> &'static Path {
+pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 /// The files at or below `path` that have the given extension, relative to the repository root.
-fn files(path: &str, extension: &str) -> Vec<PathBuf> {
+pub(crate) fn files(path: &str, extension: &str) -> Vec<PathBuf> {
     let mut pending = vec![root().join(path)];
     let mut files = Vec::new();
     while let Some(path) = pending.pop() {
@@ -92,6 +92,7 @@ fn dependencies(selection: &str) -> BTreeMap<String, String> {
 }
 
 #[test]
+#[ignore = "needs to download the crates of the feature otlp (tools/test --all)"]
 fn a_plain_build_has_no_test_hooks() {
     for (package, features) in dependencies("--edges normal --features otlp") {
         assert!(!features.contains("test-util"), "{package}: {features}");

@@ -40,6 +40,7 @@ mod start;
 mod support;
 mod systemd;
 mod third_party;
+mod tiers;
 mod tokens;
 #[cfg(feature = "otlp")]
 mod traces;

@@ -202,6 +202,7 @@ async fn a_redis_callers_tally_equals_the_nodes() {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_missing_policy_is_a_fault_and_a_wrong_token_only_a_notice() {
     let caller = Caller::start(ONE_POLICY, "").await;
     let cluster = &caller.cluster;

@@ -5,9 +5,11 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use ratelimit_core::runtime::BUILD_VERSION;
 use regex::Regex;
 
 use crate::support::{ratelimitctl, ratelimitd};
+use crate::tiers::slow_stages;
 
 fn config(path: &str) -> String {
     fs::read_to_string(format!("{}/config/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
@@ -143,11 +145,7 @@ fn the_workflows_and_the_image_pin_the_same_rust_version() {
 
 #[test]
 fn the_nightly_workflow_runs_every_slow_stage() {
-    let script = include_str!("../../tools/test");
-    let (_, rest) = script.split_once("\nslow_stages=(").unwrap();
-    let (stages, _) = rest.split_once(')').unwrap();
-    let stages: Vec<_> = stages.split_whitespace().collect();
-    let matrix = format!("stage: [{}]", stages.join(", "));
+    let matrix = format!("stage: [{}]", slow_stages().join(", "));
     let workflow = include_str!("../../.github/workflows/ci.yml");
     assert!(workflow.contains(&matrix), "ci.yml lacks `{matrix}`");
 }
@@ -156,15 +154,13 @@ fn the_nightly_workflow_runs_every_slow_stage() {
 #[test]
 fn the_version_says_whether_a_build_has_test_hooks() {
     let is_release = std::env::var_os("RATELIMIT_TEST_BINARIES").is_some();
+    // The programs that were built with this test have its features.
+    let is_built_with_hooks = BUILD_VERSION != env!("CARGO_PKG_VERSION");
     for program in [ratelimitd(), ratelimitctl()] {
         let output = Command::new(program).arg("--version").output().unwrap();
         let version = String::from_utf8(output.stdout).unwrap();
         let has_hooks = version.ends_with(" (with test hooks)\n");
-        assert_eq!(
-            has_hooks,
-            cfg!(feature = "test-util") && !is_release,
-            "{version}"
-        );
+        assert_eq!(has_hooks, is_built_with_hooks && !is_release, "{version}");
     }
 }
 

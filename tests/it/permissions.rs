@@ -83,7 +83,7 @@ impl Host {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 fn the_advice_on_a_data_directory_that_root_owns_works() {
     let host = Host::new();
     let start = "start --data-dir mount/data";
@@ -100,7 +100,7 @@ fn the_advice_on_a_data_directory_that_root_owns_works() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 fn a_joining_node_does_not_take_closed_certificates_for_missing_ones() {
     let host = Host::new();
     host.run_as_root(
@@ -119,7 +119,7 @@ fn a_joining_node_does_not_take_closed_certificates_for_missing_ones() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 fn the_advice_on_each_file_that_a_node_reads_works_at_a_start_and_at_a_reload() {
     let host = Host::new();
     host.run_as_root(

@@ -174,6 +174,7 @@ fn assert_serves(node: &Node, case: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs thousands of open files (tools/test --all)"]
 async fn unfinished_requests_take_bounded_memory_and_keep_nobody_out() {
     let (_sandbox, node) = start("");
     assert_serves(&node, "at first");
@@ -202,6 +203,7 @@ async fn unfinished_requests_take_bounded_memory_and_keep_nobody_out() {
 }
 
 #[tokio::test]
+#[ignore = "needs thousands of open files (tools/test --all)"]
 async fn a_thousand_clients_that_reconnect_at_once_all_get_in() {
     let (_sandbox, node) = start("");
     let address = logged_address(&node, HTTP);
@@ -222,6 +224,7 @@ async fn a_thousand_clients_that_reconnect_at_once_all_get_in() {
 }
 
 #[tokio::test]
+#[ignore = "needs thousands of open files (tools/test --all)"]
 async fn a_health_checker_without_a_token_keeps_its_connection() {
     let (_sandbox, node) = start("");
     let mut checker = http::Connection::open(logged_address(&node, PROBES)).await;
@@ -249,6 +252,7 @@ async fn read_responses(stream: &mut TcpStream, count: u32) {
 
 /// This is how browsers load the console. Together, they need more than their host's share.
 #[tokio::test]
+#[ignore = "needs thousands of open files (tools/test --all)"]
 async fn bursts_of_requests_cost_nothing_once_they_are_answered() {
     const FILES: u32 = 30;
     let (_sandbox, node) = start("");
@@ -264,6 +268,7 @@ async fn bursts_of_requests_cost_nothing_once_they_are_answered() {
 }
 
 #[tokio::test]
+#[ignore = "needs thousands of open files (tools/test --all)"]
 async fn a_browser_is_not_asked_to_reconnect_among_the_files_of_the_console() {
     let (_sandbox, node) = start("");
     let preface = http2(0, |_| Vec::new());
@@ -283,6 +288,7 @@ async fn a_browser_is_not_asked_to_reconnect_among_the_files_of_the_console() {
 }
 
 #[tokio::test]
+#[ignore = "needs thousands of open files (tools/test --all)"]
 async fn the_bounds_hold_where_certificates_take_the_place_of_tokens() {
     // A quarter of `max_connections` is 10.
     const TOO_MANY: usize = 16;
@@ -320,6 +326,7 @@ async fn the_bounds_hold_where_certificates_take_the_place_of_tokens() {
 }
 
 #[tokio::test]
+#[ignore = "needs thousands of open files (tools/test --all)"]
 async fn a_watch_does_not_outlive_the_age_of_its_connection() {
     let (_sandbox, node) = start("max_connection_age = '1s'");
     let watch = http2(1, |stream| {

@@ -285,6 +285,7 @@ fn a_node_without_policies_logs_a_warning() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn reloads_never_cause_over_admission() {
     let sandbox = Sandbox::new(&policy("20/2s"));
     let node = sandbox.start();

@@ -264,6 +264,7 @@ async fn a_change_with_a_node_certificate_is_audited() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_revoked_node_is_cut_off_while_it_runs_and_can_be_removed() {
     let cluster = Cluster::start(2, POLICIES).await;
     let first = cluster.admin(0).await.ring().await.unwrap().node;

@@ -24,6 +24,7 @@ const SECRETS: [&str; 5] = [
 ];
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn each_secret_that_everybody_can_read_is_reported_once() {
     let sandbox = Sandbox::new("[policy.api]\nlimit = \"5/hour\"\n");
     // The first start creates the certificates.

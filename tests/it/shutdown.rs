@@ -32,6 +32,7 @@ format = \"json\"
 ";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn grants_survive_shutdowns_under_load() {
     let sandbox = Sandbox::new(POLICIES);
     let mut node = sandbox.start();
@@ -145,6 +146,7 @@ fn sighup_during_start_up_reloads_once_the_node_serves() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_start_that_is_blocked_can_be_stopped() {
     let settings: fn(&Sandbox) -> PathBuf = Sandbox::settings;
     let policies: fn(&Sandbox) -> PathBuf = Sandbox::policies;
@@ -185,6 +187,7 @@ fn waits_to_join(options: &[&str]) -> (Sandbox, Node) {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_joining_node_logs_its_seeds_and_can_be_stopped() {
     let (_sandbox, mut node) = waits_to_join(&[]);
     node.stop();
@@ -192,6 +195,7 @@ fn a_joining_node_logs_its_seeds_and_can_be_stopped() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_joining_node_accepts_no_redis_connections() {
     let resp = free_address(Ipv4Addr::LOCALHOST.into());
     let (_sandbox, mut node) = waits_to_join(&["--resp", &resp.to_string()]);
@@ -215,6 +219,7 @@ fn a_dev_cluster_can_be_stopped_during_start_up() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_dev_cluster_exits_on_sighup_unless_the_signal_is_ignored() {
     let mut dev = Command::new(ratelimitd());
     dev.args(["dev", "--nodes", "2", "--listen", "127.0.0.1:0"]);

@@ -72,6 +72,7 @@ impl Started {
 }
 
 #[test]
+#[ignore = "needs curl (tools/test --all)"]
 fn counts_policies_and_the_token_survive_a_kill() {
     let dir = TempDir::with_prefix("it's a dir").unwrap();
     let dir = dir.path();
@@ -120,6 +121,7 @@ fn counts_policies_and_the_token_survive_a_kill() {
 }
 
 #[test]
+#[ignore = "needs curl (tools/test --all)"]
 fn a_first_run_that_dies_among_the_certificates_can_be_repeated() {
     let dir = TempDir::new().unwrap();
     // Files are limited to 512 bytes, which is enough for a key but not for a certificate.
@@ -136,6 +138,7 @@ fn a_first_run_that_dies_among_the_certificates_can_be_repeated() {
 }
 
 #[test]
+#[ignore = "needs curl (tools/test --all)"]
 fn an_exposed_node_asks_for_a_token_and_then_keeps_requiring_it() {
     let dir = TempDir::new().unwrap();
     for (arguments, needs_token) in [
@@ -192,6 +195,7 @@ fn a_reload_replaces_a_generated_token_that_was_retired_or_deleted() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_restart_neither_opens_the_node_nor_brings_a_retired_token_back() {
     let dir = TempDir::new().unwrap();
     let generated = dir.path().join("data/client.token");

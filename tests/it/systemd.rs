@@ -59,6 +59,7 @@ fn a_member_that_cannot_start_is_never_ready_and_says_why() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_new_node_is_ready_while_it_waits_for_a_cluster() {
     let cluster = Cluster::prepare(1, POLICIES);
     let (_node, systemd) = spawn_service(cluster.command(0));
@@ -71,6 +72,7 @@ fn a_new_node_is_ready_while_it_waits_for_a_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn members_are_ready_while_they_wait_for_the_rest_of_their_cluster() {
     let mut cluster = Cluster::start_replicated(3, 3, POLICIES).await;
     cluster.wait_in_sync().await;
@@ -92,6 +94,7 @@ async fn members_are_ready_while_they_wait_for_the_rest_of_their_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_node_says_that_it_drains_and_pings_until_it_has_stopped() {
     let mut cluster = Cluster::start(2, POLICIES).await;
     cluster.kill(1);

@@ -265,6 +265,7 @@ fn a_reload_without_a_configuration_file_says_so() {
 
 /// Follows the guide without systemd, for a cluster of one node on loopback.
 #[test]
+#[ignore = "needs curl (tools/test --all)"]
 fn the_guide_to_deploying_a_cluster_ends_with_closed_nodes() {
     let guide = include_str!("../../src/docs/operations/cluster.md");
     let block_with = |text: &str| {

@@ -77,37 +77,43 @@ fn assert_breaks(mutation: Mutation, invariant: Invariant, budget: Budget) {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --slow model)"]
 fn the_invariants_hold_with_three_power_losses() {
     assert_invariants_hold(THREE_POWER_LOSSES);
 }
 
 #[test]
+#[ignore = "takes long (tools/test --slow model)"]
 fn the_invariants_hold_with_two_grants() {
     assert_invariants_hold(TWO_GRANTS);
 }
 
 #[test]
+#[ignore = "takes long (tools/test --slow model)"]
 fn the_invariants_hold_with_two_failovers() {
     assert_invariants_hold(TWO_FAILOVERS);
 }
 
 #[test]
+#[ignore = "takes long (tools/test --slow model)"]
 fn the_invariants_hold_with_two_damaged_disks() {
     assert_invariants_hold(TWO_DAMAGED_DISKS);
 }
 
 #[test]
+#[ignore = "takes long (tools/test --slow model)"]
 fn the_invariants_hold_with_one_of_each_event() {
     assert_invariants_hold(ONE_OF_EACH_EVENT);
 }
 
 #[test]
+#[ignore = "takes long (tools/test --slow model)"]
 fn the_invariants_hold_with_a_provisional_decision() {
     assert_invariants_hold(FORWARDED_GRANT);
 }
 
 #[test]
-#[ignore = "takes minutes and 1.6 GB"]
+#[ignore = "needs 1.6 GB of memory (tools/test --slow model)"]
 fn the_invariants_hold_with_large_bounds() {
     let text = std::env::var("RATELIMIT_MODEL_BOUNDS").unwrap_or_else(|_| "2,1,1,1".to_owned());
     let bounds: Vec<u8> = text
@@ -125,7 +131,7 @@ fn the_invariants_hold_with_large_bounds() {
 }
 
 #[test]
-#[ignore = "takes minutes and 1.6 GB"]
+#[ignore = "needs 1.6 GB of memory (tools/test --slow model)"]
 fn the_invariants_hold_with_a_provisional_decision_and_two_failovers() {
     assert_invariants_hold(Budget {
         power_losses: 1,
@@ -135,6 +141,7 @@ fn the_invariants_hold_with_a_provisional_decision_and_two_failovers() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --slow model)"]
 fn a_torn_install_loses_a_grant() {
     assert_breaks(
         Mutation::InstallTorn,
@@ -144,6 +151,7 @@ fn a_torn_install_loses_a_grant() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --slow model)"]
 fn a_truncated_replica_that_follows_loses_a_grant() {
     assert_breaks(
         Mutation::TruncatedFollows,
@@ -153,6 +161,7 @@ fn a_truncated_replica_that_follows_loses_a_grant() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --slow model)"]
 fn ignoring_accepted_proposals_chooses_twice() {
     assert_breaks(
         Mutation::AcceptedIgnored,
@@ -165,6 +174,7 @@ fn ignoring_accepted_proposals_chooses_twice() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --slow model)"]
 fn comparing_positions_without_epochs_loses_a_grant() {
     assert_breaks(
         Mutation::HighestIndexWins,
@@ -174,6 +184,7 @@ fn comparing_positions_without_epochs_loses_a_grant() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --slow model)"]
 fn trusting_truncated_data_loses_a_grant() {
     assert_breaks(
         Mutation::TruncatedTrusted,
@@ -186,6 +197,7 @@ fn trusting_truncated_data_loses_a_grant() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --slow model)"]
 fn trusting_damaged_data_loses_a_grant() {
     assert_breaks(
         Mutation::DamagedTrusted,
@@ -195,6 +207,7 @@ fn trusting_damaged_data_loses_a_grant() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --slow model)"]
 fn an_unchecked_fetch_loses_a_grant() {
     assert_breaks(
         Mutation::FetchUnchecked,
@@ -207,6 +220,7 @@ fn an_unchecked_fetch_loses_a_grant() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --slow model)"]
 fn every_condition_of_a_release_is_needed() {
     for mutation in [
         Mutation::ProvisionalBeforeStored,

@@ -30,32 +30,23 @@ require() {
   return 1
 }
 
-# Whether this machine can run the tests that are marked `#[ignore = "needs root"]`.
-has_privileges() {
-  unshare --mount --pid --fork sh -ec '
-    mount -t tmpfs tmpfs /run
-    mkdir /run/upper /run/work
-    mount -t overlay -o lowerdir=/etc,upperdir=/run/upper,workdir=/run/work overlay /etc' &&
-    unshare --user --map-root-user --time \
-      test /proc/self/ns/time -ef /proc/self/ns/time_for_children
-} 2>/dev/null
-
 # Runs a stage, and writes its output to $logs/STAGE.log and its verdict to $logs/STAGE.result.
 # The verdict has the wall time, and the CPU time of all the processes that the stage waited for.
 run_stage() {
+  local stage=$1
   local result=ok
   local TIMEFORMAT='%0R %0U %0S'
   local wall user system
   {
-    printf '\n== %s\n' "$1"
-    { time "stage_${1//-/_}" 2>&1; } 2>"$logs/$1.time"
-    read -r wall user system <"$logs/$1.time"
-    printf '%-16s %-8s %5d s wall %5d s CPU\n' "$1" "$result" "$wall" $((user + system)) \
-      >"$logs/$1.result"
-  } 2>&1 | tee "$logs/$1.log"
+    printf '\n== %s\n' "$stage"
+    { time "stage_${stage//-/_}" 2>&1; } 2>"$logs/$stage.time"
+    read -r wall user system <"$logs/$stage.time"
+    printf '%-16s %-8s %5d s wall %5d s CPU\n' "$stage" "$result" "$wall" $((user + system)) \
+      >"$logs/$stage.result"
+  } 2>&1 | tee "$logs/$stage.log"
 
-  print_slowest_tests "$logs/$1.log" | tee -a "$logs/$1.log"
-  tee -a "$logs/$1.log" <"$logs/$1.result"
+  print_slowest_tests "$logs/$stage.log" | tee -a "$logs/$stage.log"
+  tee -a "$logs/$stage.log" <"$logs/$stage.result"
 }
 
 # Prints the ten slowest tests in a log of nextest, whose lines read `PASS [  1.234s] (1/9) NAME`.
@@ -71,6 +62,15 @@ run_stages() {
   for stage; do
     run_stage "$stage"
   done
+}
+
+# Runs two stages at once. The output of the second follows that of the first.
+run_side_by_side() {
+  run_stage "$2" </dev/null >/dev/null &
+  local second=$!
+  run_stage "$1"
+  wait "$second"
+  cat "$logs/$2.log"
 }
 
 # Runs stages on the CPU time that is left while the tests of real processes wait. They may get
@@ -107,7 +107,7 @@ summarize() {
     grep -aE '^(FAILED|SKIPPED): ' "$logs/$stage.log"
     grep -qwE 'ok|skipped' "$logs/$stage.result" || status=1
   done
-  if [ "$run_ignored" != all ]; then
+  if [ "$tier" != quick ] && ! $can_use_root; then
     echo "SKIPPED: the tests that need root, for mounts and namespaces"
   fi
   for stage in "${stages[@]}"; do

@@ -117,6 +117,7 @@ async fn a_batched_check_is_resent_after_only_two_lost_connections() {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn persistent_overload_fails_the_call_after_five_attempts() {
     for whole in [false, true] {
         let (results, seen) = check_and_batch(usize::MAX, whole).await;

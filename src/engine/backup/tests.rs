@@ -232,6 +232,7 @@ async fn a_slot_that_is_frozen_or_has_lost_its_overrides_is_not_read() {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_truncated_altered_extended_or_incomplete_file_is_refused() {
     let verify = |file: &[u8]| {
         let mut decoder = BackupDecoder::default();

@@ -84,6 +84,7 @@ fn assert_within(visits: Visits, max_total: u64) {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_quiet_tick_sweeps_counts_and_saves_within_the_same_bound_at_any_size() {
     for size in SIZES {
         let node = Node::open(u64::MAX, Some(10 * size));
@@ -105,6 +106,7 @@ async fn a_quiet_tick_sweeps_counts_and_saves_within_the_same_bound_at_any_size(
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_full_table_makes_room_within_the_same_bound_at_any_size() {
     for size in SIZES {
         let node = Node::open(size, None);
@@ -153,6 +155,7 @@ async fn the_census_hurries_when_slots_move_or_a_policy_is_near_its_maximum() {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn the_census_hurries_while_the_disk_is_about_to_refuse_keys() {
     const KEYS: u64 = 64_000;
     let disk = DiskUsage {
@@ -172,6 +175,7 @@ async fn the_census_hurries_while_the_disk_is_about_to_refuse_keys() {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn keys_that_expire_together_are_dropped_over_several_ticks() {
     for size in SIZES {
         let node = Node::open(u64::MAX, None);
@@ -209,6 +213,7 @@ async fn a_few_expired_keys_are_worth_a_whole_lap_only_in_a_nearly_full_table() 
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_flood_of_short_lived_keys_levels_off() {
     const KEYS_PER_TICK: u64 = 3 * DROPS_PER_TICK / 2;
     let node = Node::open(u64::MAX, None);

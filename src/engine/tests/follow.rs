@@ -9,6 +9,7 @@ use crate::test_util::{ReplicaPair, all, apply_frames, open};
 use crate::{CheckMode, Engine, NodeRole, OnEvicted};
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn positions_and_clocks_of_followed_slots_survive_checkpoints_and_restarts() {
     for (checkpoints, clean) in [(false, false), (true, false), (false, true), (true, true)] {
         let mut pair = ReplicaPair::new();

@@ -275,6 +275,7 @@ async fn a_limiter_can_be_used_as_a_trait_object() {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn keys_beyond_max_keys_are_evicted_without_losing_counts() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = LimiterOptions::at(dir.path(), policies("3/hour", Durability::Process));

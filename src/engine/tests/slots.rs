@@ -93,6 +93,7 @@ async fn twin_dirs() -> [tempfile::TempDir; 2] {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn counts_move_with_their_slots_and_survive_restarts() {
     for durability in [Durability::Process, Durability::None] {
         let [old_dir, new_dir] = twin_dirs().await;

@@ -266,6 +266,7 @@ fn operations() -> Vec<(Right, Vec<Call>)> {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn every_protocol_gives_a_caller_the_same_verdict() {
     for (callers, insecure) in [(&CALLERS[..], false), (&CALLERS_OF_AN_OPEN_NODE, true)] {
         let node = RealNode::start(callers, insecure);

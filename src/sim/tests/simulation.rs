@@ -21,6 +21,7 @@ fn assert_passes(arguments: &str) -> String {
 macro_rules! runs {
     ($($name:ident: $arguments:literal,)+) => {$(
         #[test]
+        #[ignore = "takes long (tools/test --all)"]
         fn $name() {
             crate::assert_passes(concat!($arguments, " --seed 0"));
         }
@@ -31,6 +32,7 @@ macro_rules! runs {
 macro_rules! seeds {
     ($arguments:literal; $($name:ident: $seed:literal,)+) => {$(
         #[test]
+        #[ignore = "takes long (tools/test --all)"]
         fn $name() {
             crate::assert_passes(concat!($arguments, " --seed ", $seed));
         }
@@ -39,11 +41,19 @@ macro_rules! seeds {
 
 /// Random faults on the smallest cluster. These seeds use every workload and both replica counts.
 mod quick {
-    seeds! {
-        "--nodes 3";
-        seed_0: 0,
-        seed_1: 1,
-        seed_2: 2,
+    #[test]
+    fn seed_0() {
+        crate::assert_passes("--nodes 3 --seed 0");
+    }
+
+    #[test]
+    fn seed_1() {
+        crate::assert_passes("--nodes 3 --seed 1");
+    }
+
+    #[test]
+    fn seed_2() {
+        crate::assert_passes("--nodes 3 --seed 2");
     }
 }
 
@@ -55,13 +65,12 @@ mod random_faults {
         seed_2: 2,
         seed_3: 3,
         seed_4: 4,
-        seed_5: 5,
-        seed_6: 6,
-        seed_7: 7,
-        seed_8: 8,
-        seed_9: 9,
-        seed_10: 10,
-        seed_11: 11,
+    }
+
+    #[test]
+    #[ignore = "takes long (tools/test --slow simulation)"]
+    fn more_seeds() {
+        crate::assert_passes("--scenario random --from 5 --seeds 7 --jobs 1");
     }
 }
 
@@ -134,18 +143,26 @@ mod availability {
 mod sickness {
     macro_rules! kinds {
         ($($name:ident: $kind:literal,)+) => {$(
-            #[test]
-            fn $name() {
-                for case in [
-                    "mild",
-                    "moderate",
-                    "severe",
-                    "extreme",
-                    "intermittent",
-                    "moderate --spread all",
-                    "moderate --spread second-death",
-                ] {
-                    crate::assert_passes(&format!("--sickness {} --degree {case} --seed 0", $kind));
+            mod $name {
+                fn assert_passes(degree: &str) {
+                    crate::assert_passes(&format!("--sickness {} --degree {degree} --seed 0", $kind));
+                }
+
+                #[test]
+                #[ignore = "takes long (tools/test --all)"]
+                fn severe() {
+                    assert_passes("severe");
+                }
+
+                #[test]
+                #[ignore = "takes long (tools/test --slow simulation)"]
+                fn other_degrees() {
+                    assert_passes("mild");
+                    assert_passes("moderate");
+                    assert_passes("extreme");
+                    assert_passes("intermittent");
+                    assert_passes("moderate --spread all");
+                    assert_passes("moderate --spread second-death");
                 }
             }
         )+};
@@ -168,6 +185,7 @@ mod sickness {
 
     /// Whether the slow node's turn comes in the middle of the failover depends on the seed.
     #[test]
+    #[ignore = "takes long (tools/test --all)"]
     fn a_slow_node_does_not_preempt_a_failover() {
         let case = "--sickness slow-writes --degree moderate --spread second-death";
         crate::assert_passes(&format!("{case} --from 1 --seeds 3 --jobs 1"));
@@ -179,8 +197,13 @@ mod forming {
         three_nodes: "--scenario forming",
         seven_nodes: "--scenario forming --nodes 7",
         three_slow_nodes: "--scenario throttled-forming",
-        seven_slow_nodes: "--scenario throttled-forming --nodes 7",
         one_key_paces_a_join: "--scenario join-with-one-key --slots 1024",
+    }
+
+    #[test]
+    #[ignore = "takes long (tools/test --slow simulation)"]
+    fn seven_slow_nodes() {
+        crate::assert_passes("--scenario throttled-forming --nodes 7 --seed 0");
     }
 }
 
@@ -303,6 +326,7 @@ mod policy_changes {
     }
 
     #[test]
+    #[ignore = "takes long (tools/test --all)"]
     fn concurrent_writers_under_faults() {
         let faults = "--nodes 3 --faults kill,blackout,isolation,pause,drain";
         let search = "--seeds 3 --jobs 1 --limit-types false --leases false --coverage";
@@ -366,6 +390,7 @@ mod coverage {
     use super::assert_passes;
 
     #[test]
+    #[ignore = "takes long (tools/test --all)"]
     fn leases_break_no_invariant_under_kills_quarantines_and_window_changes() {
         let faults = "--nodes 3 --faults kill,power-loss,isolation,policy-change";
         let search = "--seeds 3 --jobs 1 --limit-types false --coverage";
@@ -377,6 +402,7 @@ mod coverage {
     }
 
     #[test]
+    #[ignore = "takes long (tools/test --all)"]
     fn a_restored_node_replaces_itself_while_others_crash() {
         let faults = "--nodes 3 --replicas 3 --faults restored-directory,kill";
         let output = assert_passes(&format!("{faults} --seeds 2 --jobs 1 --coverage"));
@@ -384,12 +410,14 @@ mod coverage {
     }
 
     #[test]
+    #[ignore = "takes long (tools/test --all)"]
     fn the_advice_ends_a_contradiction() {
         let output = assert_passes("--script contradiction --seed 0 --coverage");
         assert!(output.contains("operator: kept one replica"), "{output}");
     }
 
     #[test]
+    #[ignore = "takes long (tools/test --all)"]
     fn a_corrupt_row_on_one_replica_loses_no_override() {
         let faults = "--nodes 3 --replicas 3 --faults corrupt-row,pause --limit-types true";
         let output = assert_passes(&format!("{faults} --seeds 2 --jobs 1 --coverage"));
@@ -397,6 +425,7 @@ mod coverage {
     }
 
     #[test]
+    #[ignore = "takes long (tools/test --all)"]
     fn the_permanent_loss_of_two_replicas_exceeds_no_limit() {
         let faults = "--replicas 3 --faults quorum-loss --limit-types true";
         let output = assert_passes(&format!("{faults} --seeds 2 --jobs 1 --coverage"));
@@ -405,6 +434,7 @@ mod coverage {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_full_queue_is_not_an_outage() {
     let workloads = "--limit-types false --leases false";
     assert_passes(&format!(
@@ -413,6 +443,7 @@ fn a_full_queue_is_not_an_outage() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_seed_replays_exactly_with_or_without_a_trace() {
     let run = |arguments| assert_passes(&format!("--nodes 3 --faults kill,pause {arguments}"));
     let traced = run("--seed 1 --trace");

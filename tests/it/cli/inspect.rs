@@ -17,6 +17,7 @@ fn usage_and_denials_come_before_the_slot() {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn the_owner_and_replicas_are_shown_while_the_owner_is_down() {
     // With one replica there is no failover, so the dead node remains the owner.
     let mut cluster = Cluster::start(2, "policy.api.limit = \"5/hour\"").await;

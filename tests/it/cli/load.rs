@@ -157,11 +157,13 @@ fn an_outage_shows_in_the_latency_and_the_unsent_count() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_load_closes_its_connections() {
     assert_load_closes_its_connections(20_000);
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_load_closes_its_connections_even_if_it_fails_to_start() {
     assert_load_closes_its_connections(200);
 }

@@ -443,6 +443,7 @@ fn a_rejected_request_exits_with_4() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn an_unreachable_node_exits_with_3() {
     let server = InProcessNode::start(&[]);
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();

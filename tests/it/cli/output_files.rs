@@ -87,6 +87,7 @@ fn the_tables_have_every_argument_that_is_a_path() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn no_command_replaces_a_file_of_another_kind() {
     let node = InProcessNode::from_toml(POLICIES);
     let dir = TempDir::new().unwrap();
@@ -145,6 +146,7 @@ fn no_command_replaces_a_file_of_another_kind() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_cluster_that_was_created_again_does_not_replace_the_copies_of_the_lost_one() {
     let lost = InProcessNode::from_toml(POLICIES);
     let created_again = InProcessNode::from_toml(POLICIES);
@@ -185,7 +187,7 @@ fn owner_and_mode(path: &Path) -> ((u32, u32), u32) {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 fn a_replaced_file_keeps_its_owner_group_and_mode() {
     let node = InProcessNode::from_toml(POLICIES);
     let dir = TempDir::new().unwrap();
@@ -215,7 +217,7 @@ fn a_replaced_file_keeps_its_owner_group_and_mode() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 fn what_root_creates_in_the_directory_of_a_service_belongs_to_the_service() {
     let node = InProcessNode::from_toml(POLICIES);
     let dir = TempDir::new().unwrap();
@@ -235,7 +237,7 @@ fn what_root_creates_in_the_directory_of_a_service_belongs_to_the_service() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 fn another_user_gains_nothing_by_planting_a_link_or_a_file() {
     let node = InProcessNode::from_toml(POLICIES);
     let dir = TempDir::new().unwrap();
@@ -263,7 +265,7 @@ fn another_user_gains_nothing_by_planting_a_link_or_a_file() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 fn root_leaves_no_file_in_the_data_directory_of_a_service() {
     let node = InProcessNode::from_toml(POLICIES);
     let dir = TempDir::new().unwrap();

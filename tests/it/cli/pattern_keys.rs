@@ -63,6 +63,7 @@ fn assert_ends(output: &Output, code: i32, words: &str) {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn every_command_refuses_a_range_or_says_that_it_is_one_key() {
     let node = InProcessNode::from_toml(POLICIES);
     for key in PATTERNS {

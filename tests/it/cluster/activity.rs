@@ -26,6 +26,7 @@ async fn client_of_first_node(cluster: &Cluster) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn hot_finds_fifty_denied_logins_among_other_denied_traffic() {
     let cluster = Cluster::start(2, POLICIES).await;
     let client = client_of_first_node(&cluster).await;
@@ -77,6 +78,7 @@ fn total(activity: &NodeActivity) -> [u64; 4] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --all)"]
 async fn each_check_counts_once_as_its_caller_saw_it_while_an_owner_is_dead() {
     let mut cluster = Cluster::start_replicated(3, 1, POLICIES).await;
     let mut http = Connection::open(cluster.http(0)).await;

@@ -177,6 +177,7 @@ async fn usage_and_grants(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --slow cluster)"]
 async fn without_faults_every_key_has_counted_exactly_its_granted_requests() {
     let (cluster, keys) = start_cluster().await;
     let load = AtomicLoad::start(&cluster, &keys, &mut random("without_faults_every_key")).await;
@@ -189,6 +190,7 @@ async fn without_faults_every_key_has_counted_exactly_its_granted_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn no_window_exceeds_its_limit_while_an_owner_is_killed() {
     let (mut cluster, keys) = start_cluster().await;
     let load = AtomicLoad::start(&cluster, &keys, &mut random("no_window_exceeds_its_limit")).await;
@@ -210,6 +212,7 @@ async fn no_window_exceeds_its_limit_while_an_owner_is_killed() {
 
 /// The first key is granted, and rolled back because the others are slow to fail open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn a_waiter_that_fails_open_still_counts_the_key_whose_owner_is_up() {
     let policies = r#"policy.tenant = { limit = "100000/hour", on_failure = "allow" }"#;
     let mut cluster = Cluster::start(3, policies).await;

@@ -131,6 +131,7 @@ async fn slots_in_page(node: &Admin) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a quiet machine (tools/test --slow cluster)"]
 async fn three_nodes_under_load_are_restored_into_five() {
     let dir = TempDir::new().unwrap();
     let file = path_in(&dir, "limits.backup");
@@ -209,6 +210,7 @@ async fn upload(cluster: &Cluster, bytes: &[u8]) -> Result<Admin, Error> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_failed_restore_can_be_repeated_and_is_quarantined_until_accepted() {
     let dir = TempDir::new().unwrap();
     let file = path_in(&dir, "limits.backup");
@@ -261,6 +263,7 @@ async fn a_failed_restore_can_be_repeated_and_is_quarantined_until_accepted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_single_node_gets_back_its_evicted_keys_and_blocks_but_not_its_tokens() {
     const OVERRIDES: u64 = 3000;
     let dir = TempDir::new().unwrap();

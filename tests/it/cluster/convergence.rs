@@ -24,6 +24,7 @@ const DETECTION_TARGET: Duration = Duration::from_secs(10);
 const KEYS: u32 = 96;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --slow cluster)"]
 async fn five_nodes_and_their_clients_agree_after_every_planned_change() {
     let mut random = random("five_nodes_and_their_clients_agree");
     let mut cluster = Cluster::start(4, &policies()).await;
@@ -53,6 +54,7 @@ async fn five_nodes_and_their_clients_agree_after_every_planned_change() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn five_nodes_know_that_one_was_killed_and_that_it_is_back() {
     let mut cluster = Cluster::start(5, &policies()).await;
     let lost = cluster.admin(2).await.ring().await.unwrap().node;

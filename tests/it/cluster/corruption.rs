@@ -115,6 +115,7 @@ async fn assert_heals(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_changed_byte_in_the_rows_of_a_running_node_unblocks_no_key() {
     let mut cluster = cluster_with_corrupt_rows(2, 10_000).await;
     assert_all_blocked(&cluster, "after the damage").await;
@@ -132,6 +133,7 @@ async fn a_changed_byte_in_the_rows_of_a_running_node_unblocks_no_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_failover_to_a_corrupt_copy_unblocks_no_key() {
     let mut cluster = cluster_with_corrupt_rows(1, 40_000).await;
     cluster.kill(0);

@@ -68,6 +68,7 @@ async fn assert_blames(cluster: &Cluster, index: usize, cause: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn expired_certificates_are_named_as_the_cause_and_the_advice_works() {
     let cluster = two_nodes().await;
     for index in 0..2 {
@@ -125,6 +126,7 @@ async fn causes_in_five_minutes(cluster: &Cluster) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn nodes_that_let_in_different_callers_are_reported_also_after_a_restart() {
     const TOKENS: &str = "different access tokens";
     const LISTS: &str = "different revocation lists";

@@ -77,6 +77,7 @@ async fn wait_until(admin: &Admin, holds: impl AsyncFn(&Admin) -> bool) {
 const ROUNDING_MS: u64 = 5;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn denials_are_found_through_any_node_and_a_lost_record_is_admitted() {
     let token_file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&token_file, TOKEN).unwrap();

@@ -31,6 +31,7 @@ async fn with_a_machine(policies: &str) -> (Cluster, Machine) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn an_owner_with_a_hanging_disk_is_replaced_until_the_disk_recovers() {
     let mut random = random("an_owner_with_a_hanging_disk");
     let never_full = "[policy.written]\nlimit = \"1000000/hour\"\n";
@@ -67,6 +68,7 @@ async fn an_owner_with_a_hanging_disk_is_replaced_until_the_disk_recovers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn clients_stop_taking_routes_from_a_node_whose_controller_hangs_in_a_write() {
     let policies = "[policy.written]\nlimit = \"1000000/hour\"\n";
     let (cluster, machine) = with_a_machine(policies).await;
@@ -91,6 +93,7 @@ async fn clients_stop_taking_routes_from_a_node_whose_controller_hangs_in_a_writ
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn an_owner_with_hanging_syncs_is_replaced() {
     let policies = "[policy.synced]\nlimit = \"400/10min\"\ndurability = \"fsync\"\n";
     let (cluster, machine) = with_a_machine(policies).await;
@@ -103,6 +106,7 @@ async fn an_owner_with_hanging_syncs_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn an_owner_with_hanging_syncs_keeps_serving_if_the_others_have_no_quorum() {
     let policies = "[policy.written]\nlimit = \"1000000/hour\"\n\
                     [policy.synced]\nlimit = \"1000000/hour\"\ndurability = \"fsync\"\n";

@@ -63,6 +63,7 @@ async fn the_keys_of_a_killed_node_are_served_by_others_with_all_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_paused_owner_is_replaced_and_grants_nothing_when_it_resumes() {
     let mut random = random("a_paused_owner_is_replaced");
     let policies = policies() + "[policy.once]\nlimit = \"1/hour\"\n";
@@ -76,18 +77,18 @@ async fn a_paused_owner_is_replaced_and_grants_nothing_when_it_resumes() {
     let mut connections = Vec::new();
     for _ in &keys {
         let mut connection = Connection::open(cluster.http(1)).await;
+        // Once it has answered, the node has accepted the connection.
         connection.get("/readyz").await.unwrap();
         connections.push(connection);
     }
 
-    // The new owners spend the keys, while the old one still takes them for unused.
+    // Use up each key's permit at its new owner. The paused owner's copy still shows it as unused.
     cluster.node(1).signal("STOP");
     served_again(&client, &load, now_ns()).await;
     for key in &keys {
-        while until_available(async || client.check("once", key).await)
-            .await
-            .allowed
-        {}
+        let check = async || client.check("once", key).await;
+        let _first = until_available(&check).await;
+        assert!(!until_available(&check).await.allowed);
     }
 
     // These checks wait in the old owner's sockets, and are among the first things that it reads.
@@ -114,6 +115,7 @@ async fn a_paused_owner_is_replaced_and_grants_nothing_when_it_resumes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_partitioned_node_is_replaced_and_grants_nothing_alone() {
     let mut random = random("a_partitioned_node_is_replaced");
     let cluster = replicated(4).await;
@@ -133,6 +135,7 @@ async fn a_partitioned_node_is_replaced_and_grants_nothing_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --all)"]
 async fn a_client_that_cannot_reach_an_owner_is_served_by_it_through_the_replicas() {
     let cluster = replicated(3).await;
     let unreachable = cluster.admin(1).await.ring().await.unwrap().node;
@@ -162,6 +165,7 @@ async fn a_client_that_cannot_reach_an_owner_is_served_by_it_through_the_replica
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn a_partitioned_node_redirects_its_clients() {
     let cluster = replicated(4).await;
     // The client gets its slot map from this node only.
@@ -176,6 +180,7 @@ async fn a_partitioned_node_redirects_its_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn a_node_that_starts_partitioned_does_not_attract_clients_to_its_old_slots() {
     let mut cluster = replicated(4).await;
     cluster.isolate(2);
@@ -190,7 +195,7 @@ async fn a_node_that_starts_partitioned_does_not_attract_clients_to_its_old_slot
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 async fn the_keys_of_a_node_whose_disk_is_full_are_served_by_others_with_all_counts() {
     let mut random = random("the_keys_of_a_node_whose_disk_is_full");
     let mut cluster = Cluster::start_on_disks(4, 3, 64, &policies()).await;
@@ -230,6 +235,7 @@ async fn decided_by_owners(client: &Client, keys: &[String]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --slow cluster)"]
 async fn readyz_in_sync_makes_a_rolling_restart_safe() {
     // Throttle transfers so that a restarted node needs seconds to catch up.
     let slow = "[cluster]\nhand_off_bytes_per_second = \"64KiB\"\n";
@@ -273,6 +279,7 @@ async fn count_many(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn without_a_quorum_nothing_is_granted_and_no_count_is_lost() {
     let mut random = random("without_a_quorum");
     let mut cluster = replicated(3).await;
@@ -320,6 +327,7 @@ async fn served_by_two(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn replicas_are_rebuilt_for_a_node_that_never_returns_after_a_full_restart() {
     let settings = "[cluster]\nrepair_after = \"10s\"\n";
     let mut cluster = Cluster::start_with(4, 3, &policies(), settings).await;
@@ -331,6 +339,7 @@ async fn replicas_are_rebuilt_for_a_node_that_never_returns_after_a_full_restart
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_node_that_has_left_can_be_turned_off_at_once() {
     let cluster = replicated(4).await;
     add_key(&cluster).await;
@@ -352,6 +361,7 @@ async fn a_node_that_has_left_can_be_turned_off_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --slow cluster)"]
 async fn nodes_that_have_left_one_by_one_can_be_stopped_together_without_an_error() {
     let mut random = random("nodes_that_have_left");
     let mut cluster = replicated(5).await;
@@ -376,6 +386,7 @@ async fn nodes_that_have_left_one_by_one_can_be_stopped_together_without_an_erro
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn nodes_that_are_all_stopped_at_once_do_not_wait_for_each_other() {
     let mut cluster = replicated(3).await;
     let begun = now_ns();
@@ -389,6 +400,7 @@ async fn nodes_that_are_all_stopped_at_once_do_not_wait_for_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --slow cluster)"]
 async fn the_replica_count_changes_under_load_without_an_error() {
     let mut random = random("the_replica_count_changes");
     let cluster = Cluster::start(3, &policies()).await;

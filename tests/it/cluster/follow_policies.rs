@@ -47,6 +47,7 @@ async fn wait_active(cluster: &Cluster, policy: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_changed_file_is_applied_everywhere_and_a_stale_one_is_not() {
     // With three replicas, the policies can be changed while any one node is down.
     let mut cluster = Cluster::start_replicated(1, 3, &file("alpha")).await;

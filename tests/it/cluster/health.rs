@@ -25,6 +25,7 @@ async fn wait_for_verdict(cluster: &Cluster, summary: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --all)"]
 async fn the_verdict_follows_the_loss_of_one_node_and_then_of_the_quorum() {
     let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
     let view = wait_for_verdict(&cluster, "The cluster is healthy").await;
@@ -49,6 +50,7 @@ async fn the_verdict_follows_the_loss_of_one_node_and_then_of_the_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_returning_node_is_not_ready_until_it_knows_the_owners() {
     let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
     cluster.wait_in_sync().await;
@@ -75,6 +77,7 @@ fn assert_diagnosis(cluster: &Cluster, cause: &str, wrong: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --all)"]
 async fn slow_writes_are_blamed_on_the_disk() {
     let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
     cluster.wait_in_sync().await;
@@ -98,6 +101,7 @@ async fn slow_writes_are_blamed_on_the_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --all)"]
 async fn throttled_nodes_are_reported_as_short_of_cpu() {
     let cluster = Cluster::start_replicated(3, 3, &policies()).await;
     cluster.wait_in_sync().await;

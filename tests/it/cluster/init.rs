@@ -36,6 +36,7 @@ fn init(cluster: &Cluster, node: usize, wait: &str, expected_exit: i32) -> Strin
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes long (tools/test --all)"]
 async fn an_initialized_cluster_survives_the_loss_of_any_node() {
     let mut cluster = Cluster::prepare(3, POLICIES);
     (0..3).for_each(|node| cluster.spawn(node));
@@ -60,6 +61,7 @@ async fn an_initialized_cluster_survives_the_loss_of_any_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes long (tools/test --all)"]
 async fn concurrent_inits_at_different_nodes_create_one_cluster() {
     let mut cluster = Cluster::prepare(3, POLICIES);
     (0..3).for_each(|node| cluster.spawn(node));
@@ -85,6 +87,7 @@ async fn concurrent_inits_at_different_nodes_create_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes long (tools/test --all)"]
 async fn nodes_with_empty_disks_create_no_second_cluster_while_a_seed_is_down() {
     let mut cluster = Cluster::prepare(3, POLICIES);
     (0..3).for_each(|node| cluster.spawn(node));
@@ -124,6 +127,7 @@ async fn nodes_with_empty_disks_create_no_second_cluster_while_a_seed_is_down() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes long (tools/test --all)"]
 async fn nodes_with_different_founders_create_no_cluster() {
     let mut cluster = Cluster::prepare(3, POLICIES);
     cluster.spawn(0);
@@ -134,6 +138,7 @@ async fn nodes_with_different_founders_create_no_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_sole_seed_with_an_empty_disk_creates_no_second_cluster_while_a_member_dials_it() {
     let mut cluster = Cluster::prepare(2, POLICIES);
     cluster.set_join_list(&[0]);
@@ -150,6 +155,7 @@ async fn a_sole_seed_with_an_empty_disk_creates_no_second_cluster_while_a_member
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes long (tools/test --all)"]
 async fn init_allows_for_a_running_node_behind_a_firewall() {
     let mut cluster = Cluster::prepare(3, POLICIES);
     cluster.isolate_completely(2);
@@ -170,6 +176,7 @@ async fn init_allows_for_a_running_node_behind_a_firewall() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes long (tools/test --all)"]
 async fn status_allows_for_a_running_node_behind_a_firewall() {
     let mut cluster = Cluster::prepare(3, POLICIES);
     (0..3).for_each(|node| cluster.spawn(node));

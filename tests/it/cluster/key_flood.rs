@@ -39,7 +39,7 @@ async fn send_new_keys(client: &Client, policy: &str, batch: usize, cause: KeyRe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "needs root and a quiet machine (tools/test --all)"]
 async fn a_flood_of_keys_is_refused_before_it_fills_the_disks() {
     let cluster = Cluster::launch(3, 3, Storage::Tmpfs { mib: 64 }, POLICIES, HTTP).await;
     cluster.wait_in_sync().await;
@@ -84,6 +84,7 @@ async fn a_flood_of_keys_is_refused_before_it_fills_the_disks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --all)"]
 async fn max_keys_bounds_the_keys_of_each_owner_until_they_expire() {
     let cluster = Cluster::start_with(3, 3, POLICIES, HTTP).await;
     cluster.wait_in_sync().await;

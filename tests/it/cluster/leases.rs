@@ -101,6 +101,7 @@ async fn start_cluster() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --slow cluster)"]
 async fn leases_grant_nearly_the_whole_limit_and_never_more_even_when_the_owner_is_killed() {
     let mut cluster = start_cluster().await;
     let owner = cluster

@@ -75,6 +75,7 @@ async fn set_overrides(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn no_limit_is_exceeded_and_no_override_is_lost_while_nodes_are_killed() {
     let mut random = random("no_limit_is_exceeded_and_no_override");
     let policies = format!(
@@ -141,6 +142,7 @@ async fn no_limit_is_exceeded_and_no_override_is_lost_while_nodes_are_killed() {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn the_permit_of_a_dead_holder_returns_after_its_time_to_live_and_not_before() {
     let cluster = Cluster::start(1, "[policy.held]\nlimit = \"1 concurrent\"\n").await;
     let client = cluster.client().connect().await.unwrap();
@@ -174,6 +176,7 @@ async fn settle(reservation: Reservation) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn five_thousand_holders_of_one_key_survive_a_crash() {
     let mut cluster = Cluster::start(1, "[policy.held]\nlimit = \"5000 concurrent\"\n").await;
     let client = cluster.client().timeout(HANG_TIMEOUT).connect();

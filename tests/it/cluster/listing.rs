@@ -85,6 +85,7 @@ fn assert_cli_lists_the_fullest_keys(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn every_key_is_listed_once_across_eviction_a_failover_and_a_restart() {
     let mut cluster = Cluster::start_with(3, 3, POLICIES, "[table]\nmax_keys = 2000\n").await;
     cluster.wait_in_sync().await;

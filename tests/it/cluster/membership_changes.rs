@@ -13,6 +13,7 @@ use crate::support::{Cluster, HANG_TIMEOUT, now_ns};
 const NOTICE_NS: u64 = 3_000_000_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn a_join_and_a_drain_cost_no_error_and_no_count() {
     let mut random = random("a_join_and_a_drain");
     let mut cluster = Cluster::start(3, &policies()).await;
@@ -38,6 +39,7 @@ async fn a_join_and_a_drain_cost_no_error_and_no_count() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn a_node_drains_although_another_one_is_down() {
     let mut cluster = Cluster::start(3, &policies()).await;
     cluster.kill(2);
@@ -51,6 +53,7 @@ async fn a_node_drains_although_another_one_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn two_drained_nodes_of_five_can_be_stopped_together() {
     // With an HTTP listener, a node lingers after SIGTERM, and replicas have time to move back.
     let settings = "[http]\nlisten = \"127.0.0.1:0\"\n";
@@ -87,6 +90,7 @@ async fn two_drained_nodes_of_five_can_be_stopped_together() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_stopping_node_keeps_serving_until_health_checks_can_notice() {
     let settings = "[http]\nlisten = \"127.0.0.1:0\"\n";
     let mut cluster = Cluster::start_with(3, 1, &policies(), settings).await;
@@ -114,6 +118,7 @@ async fn a_stopping_node_keeps_serving_until_health_checks_can_notice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_node_that_is_ready_knows_the_policies_that_were_applied_without_it() {
     let settings = "[http]\nlisten = \"127.0.0.1:0\"\n";
     let mut cluster = Cluster::start_with(2, 1, &policies(), settings).await;
@@ -150,6 +155,7 @@ async fn is_ready_for(cluster: &Cluster, index: usize, policy: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --all)"]
 async fn a_planned_shutdown_logs_no_warnings() {
     let settings = "[http]\nlisten = \"127.0.0.1:0\"\n";
     let mut cluster = Cluster::start_with(3, 3, &policies(), settings).await;
@@ -177,6 +183,7 @@ async fn a_planned_shutdown_logs_no_warnings() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn a_rolling_kill_of_every_node_never_exceeds_a_limit() {
     let mut random = random("a_rolling_kill");
     let mut cluster = Cluster::start(3, &policies()).await;

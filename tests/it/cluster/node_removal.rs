@@ -12,6 +12,7 @@ use super::policies;
 use crate::support::{Cluster, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_removed_node_stops_granting_once_it_learns_of_the_removal() {
     let mut cluster = Cluster::start(3, &policies()).await;
     let gone = cluster.admin(2).await.ring().await.unwrap().node;

@@ -45,6 +45,7 @@ fn is_outage(reply: &Reply, code: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn checks_that_a_paused_owner_does_not_answer_are_lost_and_not_denied() {
     let mut cluster = Cluster::start(2, POLICIES).await;
     let node = cluster.http(0);
@@ -71,6 +72,7 @@ async fn checks_that_a_paused_owner_does_not_answer_are_lost_and_not_denied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --all)"]
 async fn checks_at_a_survivor_wait_for_the_failover_and_are_never_denied() {
     let mut cluster = Cluster::start_replicated(3, 3, POLICIES).await;
     cluster.wait_in_sync().await;
@@ -109,6 +111,7 @@ async fn checks_at_a_survivor_wait_for_the_failover_and_are_never_denied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_partitioned_node_is_unavailable_and_not_ready_until_it_is_reconnected() {
     let cluster = Cluster::start_replicated(3, 3, POLICIES).await;
     cluster.wait_in_sync().await;

@@ -53,6 +53,7 @@ async fn assert_most_are_evicted(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn evicted_overrides_apply_and_survive_a_crash_a_hand_off_and_an_export() {
     let mut cluster = start_small_node().await;
     let admin = &cluster.client_as_admin().await;
@@ -92,6 +93,7 @@ async fn evicted_overrides_apply_and_survive_a_crash_a_hand_off_and_an_export() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_read_whose_timeout_is_too_short_reports_no_outage() {
     const TOKEN: &str = "secret-of-the-admin";
     let token_file = tempfile::NamedTempFile::new().unwrap();

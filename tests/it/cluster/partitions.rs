@@ -13,6 +13,7 @@ use crate::support::http::get;
 use crate::support::{Cluster, HANG_TIMEOUT};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn a_partition_between_two_nodes_never_exceeds_a_limit() {
     let mut random = random("a_partition_between_two");
     let cluster = Cluster::start(3, &policies()).await;
@@ -29,6 +30,7 @@ async fn a_partition_between_two_nodes_never_exceeds_a_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --all)"]
 async fn a_node_that_cannot_reach_an_owner_relays_through_a_third() {
     let cluster = Cluster::start_replicated(3, 3, &policies()).await;
     cluster.wait_in_sync().await;
@@ -58,6 +60,7 @@ async fn a_node_that_cannot_reach_an_owner_relays_through_a_third() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn an_isolated_node_serves_its_own_slots_and_never_exceeds_a_limit() {
     let mut random = random("an_isolated_node");
     let mut cluster = Cluster::start(3, &policies()).await;
@@ -76,6 +79,7 @@ async fn an_isolated_node_serves_its_own_slots_and_never_exceeds_a_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn an_owner_paused_until_it_is_declared_down_resumes_with_its_counts() {
     let mut random = random("an_owner_paused");
     let mut cluster = Cluster::start(3, &policies()).await;
@@ -105,6 +109,7 @@ async fn an_owner_paused_until_it_is_declared_down_resumes_with_its_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn clients_that_reach_no_owner_are_served_by_the_others() {
     let mut random = random("clients_that_reach_no_owner");
     let cluster = Cluster::start(3, &policies()).await;

@@ -36,6 +36,7 @@ fn race(changes: &[(SocketAddr, String); 2], tag: &str) -> [Reply; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn one_of_two_changes_with_the_same_tag_succeeds_and_is_kept() {
     let token_file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&token_file, TOKEN).unwrap();

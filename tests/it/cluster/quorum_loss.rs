@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout};
 use crate::support::{Cluster, HANG_TIMEOUT, Storage, connected, eventually, until_available};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn after_a_total_outage_the_first_node_back_applies_on_failure() {
     let policy = "[policy.open]\nlimit = \"400/10min\"\non_failure = \"allow\"\n";
     let mut cluster = Cluster::start_replicated(3, 3, policy).await;
@@ -39,6 +40,7 @@ async fn after_a_total_outage_the_first_node_back_applies_on_failure() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn after_a_power_cut_at_all_nodes_what_was_synced_still_counts() {
     let policy = "[policy.synced]\nlimit = \"2/hour\"\ndurability = \"fsync\"\n";
     let mut cluster = Cluster::launch(3, 3, Storage::Simulated, policy, "").await;
@@ -67,6 +69,7 @@ async fn after_a_power_cut_at_all_nodes_what_was_synced_still_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn the_last_copy_keeps_its_overrides_and_usage_and_serves_once_the_operator_resumes() {
     let policy = "[policy.monthly]\nlimit = \"10/calendar-month\"\n";
     let mut cluster = Cluster::start_replicated(3, 3, policy).await;
@@ -159,6 +162,7 @@ async fn the_last_copy_keeps_its_overrides_and_usage_and_serves_once_the_operato
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_cluster_rebuilt_from_a_stopped_node_keeps_its_blocks_and_reports_the_quarantine() {
     let policy = "[policy.open]\nlimit = \"10/hour\"\non_failure = \"allow\"\n";
     let mut cluster = Cluster::start_replicated(3, 3, policy).await;

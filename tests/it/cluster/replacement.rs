@@ -102,6 +102,7 @@ fn damage(data: &Path, part: &str) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_damaged_directory_is_set_aside_and_rebuilt_from_peers() {
     let mut cluster = counted_cluster().await;
     let data = cluster.data(2);
@@ -118,6 +119,7 @@ async fn a_damaged_directory_is_set_aside_and_rebuilt_from_peers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_directory_with_a_truncated_file_is_set_aside_and_rebuilt_from_peers() {
     let mut cluster = counted_cluster().await;
     cluster.kill(2);
@@ -131,6 +133,7 @@ async fn a_directory_with_a_truncated_file_is_set_aside_and_rebuilt_from_peers()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn an_unknown_format_stops_the_node_and_leaves_its_directory_in_place() {
     let mut cluster = counted_cluster().await;
     cluster.kill(2);
@@ -139,7 +142,7 @@ async fn an_unknown_format_stops_the_node_and_leaves_its_directory_in_place() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 async fn a_full_or_read_only_disk_stops_the_node_and_leaves_its_directory_in_place() {
     let mut cluster = Cluster::start_on_disks(3, 3, 64, &policies()).await;
     cluster.wait_in_sync().await;
@@ -161,6 +164,7 @@ async fn a_full_or_read_only_disk_stops_the_node_and_leaves_its_directory_in_pla
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_damaged_directory_stays_in_place_while_the_others_have_no_quorum() {
     let mut cluster = counted_cluster().await;
     cluster.kill(1);
@@ -225,6 +229,7 @@ fn wait_for_status(cluster: &Cluster, text: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn two_damaged_nodes_say_why_they_wait_and_the_advice_brings_them_back() {
     let mut cluster = counted_cluster().await;
     cluster.wait_stored_everywhere(KEYS).await;
@@ -259,6 +264,7 @@ async fn two_damaged_nodes_say_why_they_wait_and_the_advice_brings_them_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_snapshot_of_the_current_boot_is_recognized_and_replaced() {
     let mut cluster = counted_cluster().await;
     let data = cluster.data(2);
@@ -276,6 +282,7 @@ async fn a_snapshot_of_the_current_boot_is_recognized_and_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_wiped_node_waits_for_a_quorum_and_then_replaces_its_old_identity() {
     let mut cluster = counted_cluster().await;
     cluster.kill(1);
@@ -291,6 +298,7 @@ async fn a_wiped_node_waits_for_a_quorum_and_then_replaces_its_old_identity() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_damaged_directory_with_the_only_copy_stays_in_place() {
     let mut cluster = Cluster::start(2, &policies()).await;
     cluster.kill(1);
@@ -301,6 +309,7 @@ async fn a_damaged_directory_with_the_only_copy_stays_in_place() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_node_that_expects_a_cluster_id_creates_no_cluster() {
     let mut cluster = Cluster::prepare(1, &policies());
     let config = cluster.policies().with_file_name("node.toml");
@@ -324,6 +333,7 @@ async fn a_node_that_expects_a_cluster_id_creates_no_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn the_advice_after_an_unnoticed_restore_keeps_plans_blocks_and_counts() {
     let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
     cluster.wait_in_sync().await;
@@ -431,6 +441,7 @@ async fn contradicted_cluster() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow cluster)"]
 async fn the_runbook_ends_a_contradiction() {
     let mut cluster = contradicted_cluster().await;
 
@@ -452,6 +463,7 @@ async fn the_runbook_ends_a_contradiction() {
 
 /// Each node finds another member at its own address in its roster, just as a wiped node does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn nodes_that_restart_at_each_others_addresses_keep_their_counts() {
     let mut cluster = counted_cluster().await;
     for index in 0..3 {

@@ -46,6 +46,7 @@ async fn assert_unknown(node: &mut Connection, token: &str) {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_reservation_is_settled_exactly_once_at_another_node_after_its_owner_is_killed() {
     let mut cluster = Cluster::start_replicated(3, 3, POLICIES).await;
     cluster.wait_in_sync().await;

@@ -166,6 +166,7 @@ async fn exceed_through_every_port(test: &Deployment) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_marked_secret_is_in_no_response_log_metric_or_file() {
     let mut test = Deployment::start(3, &secret_policies()).await;
     exceed_through_every_port(&test).await;
@@ -243,6 +244,7 @@ async fn a_marked_secret_is_in_no_response_log_metric_or_file() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn following_the_warning_hides_stored_keys_and_keeps_counts_and_blocks() {
     let test = Deployment::start(1, PLAIN).await;
     assert_eq!(
@@ -277,6 +279,7 @@ async fn following_the_warning_hides_stored_keys_and_keeps_counts_and_blocks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_listed_hash_is_refused_as_the_text_of_a_key_unless_it_is_literal() {
     let test = Deployment::start(3, &secret_policies()).await;
     test.ctl(&format!("block api {MARK}"), 0);
@@ -326,6 +329,7 @@ async fn a_listed_hash_is_refused_as_the_text_of_a_key_unless_it_is_literal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn addresses_stay_readable_and_can_have_ranges() {
     const LIMITED: [u16; 5] = [200, 200, 200, 200, 429];
     let exempting = secret_policies() + "[policy.api.override]\n'10.0.0.0/8' = 'unlimited'\n";
@@ -365,6 +369,7 @@ async fn addresses_stay_readable_and_can_have_ranges() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_call_by_hash_leaves_the_counts_of_an_address_under_its_range() {
     const ADDRESS: &str = "10.0.0.1";
     let settings = "limit = '100/50ms'\nsecret_keys = true\noverride.'10.0.0.0/8' = '5/day'";
@@ -395,6 +400,7 @@ async fn a_call_by_hash_leaves_the_counts_of_an_address_under_its_range() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn hashes_are_not_imported_into_a_cluster_with_another_secret() {
     let dir = TempDir::new().unwrap();
     let export = dir.path().join("export").display().to_string();
@@ -412,6 +418,7 @@ fn hashes_are_not_imported_into_a_cluster_with_another_secret() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_reset_erases_the_text_of_a_key_unless_an_override_needs_it() {
     let limits = "limits = ['4/hour', '1/day burst 9', '99/calendar-month']";
     let test = Deployment::start(1, &PLAIN.replace("limit = \"4/hour\"", limits)).await;

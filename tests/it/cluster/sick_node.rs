@@ -27,7 +27,7 @@ async fn wait_until_relieved(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 async fn one_nearly_full_disk_refuses_no_key_until_a_quorum_needs_it() {
     let mut cluster = Cluster::launch(3, 3, Storage::Tmpfs { mib: 128 }, &policies(), "").await;
     cluster.wait_in_sync().await;
@@ -49,6 +49,7 @@ async fn one_nearly_full_disk_refuses_no_key_until_a_quorum_needs_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --all)"]
 async fn a_node_that_keeps_freezing_hands_off_its_slots() {
     let cluster = Cluster::start_replicated(3, 3, &policies()).await;
     cluster.wait_in_sync().await;
@@ -81,6 +82,7 @@ async fn a_node_that_keeps_freezing_hands_off_its_slots() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --all)"]
 async fn a_node_with_slow_writes_hands_off_its_slots_and_its_disk_is_named() {
     let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
     cluster.wait_in_sync().await;

@@ -25,6 +25,7 @@ async fn clients_of_different_nodes_share_one_count() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_key_can_be_inspected_through_any_node() {
     let cluster = Cluster::start(3, &policies()).await;
     let client = cluster.client().connect().await.unwrap();

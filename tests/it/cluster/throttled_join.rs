@@ -26,7 +26,7 @@ const TRIAL: Duration = Duration::from_secs(8);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(1200);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "needs root and a quiet machine (tools/test --slow throttled-join)"]
 async fn three_nodes_join_three_that_have_just_enough_cpu() {
     let mut cluster = Cluster::start_replicated(3, 3, POLICIES).await;
     cluster.wait_in_sync().await;
@@ -54,6 +54,7 @@ async fn three_nodes_join_three_that_have_just_enough_cpu() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --slow throttled-join)"]
 async fn three_nodes_join_three_without_a_quota() {
     let mut cluster = Cluster::start_replicated(3, 3, POLICIES).await;
     cluster.wait_in_sync().await;

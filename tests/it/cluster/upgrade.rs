@@ -167,6 +167,7 @@ fn assert_refuses_to_start(cluster: &mut Cluster, node: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --slow upgrade)"]
 async fn three_nodes_under_load_go_up_back_and_up_again_and_are_finalized() {
     let Upgrade {
         old,

@@ -31,6 +31,7 @@ fn until_queued(node: SocketAddr, waiters: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_flood_of_waiters_is_bounded_and_ends_when_its_caller_hangs_up() {
     let settings =
         format!("[waiters]\nmax_per_caller = {MAX_PER_CALLER}\n[http]\nlisten = \"127.0.0.1:0\"\n");
@@ -69,6 +70,7 @@ async fn a_flood_of_waiters_is_bounded_and_ends_when_its_caller_hangs_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn the_client_holds_back_the_waiters_that_a_node_has_no_room_for() {
     const TASKS: u64 = 500;
     let policies = r#"

@@ -17,7 +17,8 @@ pub(crate) struct Cgroup {
 }
 
 impl Cgroup {
-    /// Moves a process into a new group. Mark the calling test with `#[ignore = "needs root"]`.
+    /// Moves a process into a new group. Mark the calling test with
+    /// `#[ignore = "needs root (tools/test --all)"]`.
     pub(crate) fn enclose(pid: u32) -> Self {
         let path = hierarchy().join(format!("ratelimit-test-{pid}"));
         fs::create_dir(&path).unwrap();

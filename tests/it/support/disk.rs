@@ -7,7 +7,7 @@ use tempfile::{NamedTempFile, TempDir};
 
 /// A mounted file system; unmounted when dropped.
 ///
-/// Mark a test that mounts one with `#[ignore = "needs root"]`.
+/// Mark a test that mounts one with `#[ignore = "needs root (tools/test --all)"]`.
 #[derive(Debug)]
 pub(crate) struct Disk {
     mount_point: TempDir,

@@ -134,6 +134,6 @@ pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 pub(crate) fn seeded(test: &str) -> StdRng {
     let given = std::env::var("RATELIMIT_TEST_SEED").ok();
     let seed = given.map_or_else(rand::random, |seed| seed.parse().unwrap());
-    println!("seed {seed}: RATELIMIT_TEST_SEED={seed} tools/test {test}");
+    println!("seed {seed}: RATELIMIT_TEST_SEED={seed} tools/test {test} --run-ignored all");
     StdRng::seed_from_u64(seed)
 }

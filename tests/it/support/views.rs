@@ -72,7 +72,7 @@ impl Cluster {
         let admin = self.admin(index).await;
         let node = admin.ring().await.unwrap().node;
         let mut keys = Vec::new();
-        for number in 0..SLOTS {
+        for number in 0..100 * count {
             let key = format!("owned-{number}");
             let owner = admin.owner(&key).await.unwrap().owner;
             if owner.is_some_and(|owner| owner.node == node) {

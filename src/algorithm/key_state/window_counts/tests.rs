@@ -241,6 +241,7 @@ fn granted_at_a_steady_rate(limit: Limit, per_mille: u64) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn sustained_overload_gets_98_percent_of_what_an_exact_log_grants() {
     let small = (1..=300).zip([1000, 10_000, 60_000].into_iter().cycle());
     let below_98_with_60_buckets = [65, 69, 80, 100, 110].map(|permits| (permits, 1000));

@@ -37,6 +37,7 @@ fn hand_off_steps() -> usize {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_hand_off_recovers_from_a_crash_at_any_step() {
     for interrupt_at in 0..=hand_off_steps() {
         for crashed in [vec![1], vec![2], vec![1, 2]] {
@@ -60,6 +61,7 @@ fn a_hand_off_recovers_from_a_crash_at_any_step() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_hand_off_recovers_from_a_disconnect_at_any_step() {
     for interrupt_at in 0..=hand_off_steps() {
         for lost in [1, 2] {

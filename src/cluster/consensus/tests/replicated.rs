@@ -6,6 +6,7 @@ use super::harness::{ALL, World, epoch, node, settled_cluster, slot};
 use crate::consensus::{ConsensusEvent, ConsensusMessage};
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn startup_recovers_from_a_crash_at_any_step() {
     for interrupt_at in (0..60).step_by(4) {
         for crashed in 1..=3 {
@@ -49,6 +50,7 @@ fn leave_unfit_owner(world: &mut World) {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_hand_off_from_an_unfit_owner_survives_a_lost_connection_at_any_step() {
     for interrupt_at in (0..60).step_by(2) {
         for victim in 1..=3 {
@@ -99,6 +101,7 @@ fn interrupt(begin: impl Fn(&mut World), victim: u128, disconnect: bool) {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_replacement_recovers_from_a_crash_at_any_step() {
     for crashed in [1, 2, 4] {
         interrupt(|world| world.target_all(&ALL, &[1, 2, 4]), crashed, false);
@@ -106,6 +109,7 @@ fn a_replacement_recovers_from_a_crash_at_any_step() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_replacement_recovers_from_a_disconnect_at_any_step() {
     for victim in [1, 2, 4] {
         interrupt(|world| world.target_all(&ALL, &[4, 2, 1]), victim, true);

@@ -13,6 +13,7 @@ use crate::peer::frame::{consensus_frames, roster_frames};
 use crate::peer::tests::free_address;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_connected_node_can_be_removed_once_it_is_down_and_silent() {
     let mut fixture = Fixture::start().await;
     let remove = |node| NodeCommand::Remove { node };
@@ -41,6 +42,7 @@ async fn a_connected_node_can_be_removed_once_it_is_down_and_silent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn slots_are_not_force_recovered_while_a_member_is_unreachable() {
     let mut fixture = Fixture::start().await;
     let remove = |node: NodeId| NodeCommand::Remove { node: node.0 };
@@ -108,6 +110,7 @@ async fn slots_are_not_force_recovered_while_a_member_is_unreachable() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_removal_waits_for_peers_to_share_their_state_instead_of_failing() {
     let fixture = Fixture::start().await;
     // The peer connected a moment ago.

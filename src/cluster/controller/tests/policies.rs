@@ -149,6 +149,7 @@ async fn a_new_node_takes_slots_only_once_it_has_the_clusters_policies() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn all_nodes_and_clients_group_addresses_by_the_clusters_prefix() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (first, operator) = start(&authority, &policies("5/hour"), &[]).await;

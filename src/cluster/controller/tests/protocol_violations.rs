@@ -241,6 +241,7 @@ async fn a_request_for_a_frozen_slot_without_a_promise_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn random_bytes_and_forged_senders_in_gossip_are_rejected() {
     let mut fixture = Fixture::start().await;
     let mut packets: Vec<Vec<u8>> = vec![

@@ -94,6 +94,7 @@ fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_node_can_be_rolled_back_until_it_is_finalized() {
     let machines = Machines::new();
     for release in [OLD, NEW, OLD] {
@@ -140,6 +141,7 @@ async fn a_node_can_be_rolled_back_until_it_is_finalized() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "takes long (tools/test --all)"]
 async fn finalizing_needs_every_member_and_then_keeps_old_releases_out() {
     let machines = Machines::new();
     stop(machines.start("one", OLD, None).unwrap());

@@ -18,6 +18,7 @@ fn nodes_that_announce_to_one_seed_converge() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_killed_node_is_detected_by_all_within_ten_seconds() {
     for (count, seeds) in [(2, 20), (3, 20), (5, 20), (10, 20), (30, 5)] {
         for seed in 1..=seeds {
@@ -102,6 +103,7 @@ fn a_node_that_reconnects_in_time_is_not_declared_down() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn no_healthy_node_is_declared_down_at_five_percent_packet_loss() {
     for seed in 1..=3 {
         let mut network = Network::new(10, 50, seed);

@@ -113,6 +113,7 @@ async fn a_peer_that_only_one_side_knows_is_connected() {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn discovery_tolerates_a_dead_seed_and_the_node_itself() {
     let authority = CertificateAuthority::create("test").unwrap();
     let mut one = TestNode::start(&authority, 1);

@@ -28,6 +28,7 @@ fn joiner(id: u128) -> JoiningNode {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn the_first_responding_seed_supplies_the_cluster_identity() {
     let authority = CertificateAuthority::create("test").unwrap();
     let one = TestNode::start(&authority, 1);
@@ -47,6 +48,7 @@ async fn the_first_responding_seed_supplies_the_cluster_identity() {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_rejected_join_fails_immediately_with_the_reason() {
     let authority = CertificateAuthority::create("test").unwrap();
     let mut roster = Roster::default();
@@ -105,6 +107,7 @@ async fn a_client_certificate_cannot_join() {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_certificate_of_another_authority_fails_at_once_with_the_cause() {
     let one = TestNode::start(&CertificateAuthority::create("test").unwrap(), 1);
     // The other authority may have the same name, and another seed may be down.

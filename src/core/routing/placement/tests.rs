@@ -105,6 +105,7 @@ proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 16, ..ProptestConfig::with_cases(64) })]
 
     #[test]
+    #[ignore = "takes long (tools/test --all)"]
     fn partners_are_few_zones_are_distinct_and_loads_are_bounded(members in clusters()) {
         let targets = targets(&members, 3).unwrap();
 
@@ -253,6 +254,7 @@ fn copied_by_a_join(nodes: usize, replicas: usize) -> usize {
 
 /// The manual's page on scaling quotes these figures.
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_join_copies_the_data_of_a_few_nodes() {
     let copied = |replicas| [3, 12, 24, 60].map(|nodes| copied_by_a_join(nodes, replicas));
     assert_eq!(copied(1), [9, 10, 10, 12]);

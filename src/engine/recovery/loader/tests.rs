@@ -119,6 +119,7 @@ async fn a_commit_on_top_of_a_corrupt_row_quarantines_no_other_key() {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn failed_reads_abort_recovery_or_quarantine_the_key_but_lose_no_counts() {
     let store = Arc::new(MemoryStore::new());
     let engine = open_on(&store, &policies(Durability::Process));

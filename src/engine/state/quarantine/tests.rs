@@ -381,6 +381,7 @@ fn left_ms(engine: &Engine) -> u64 {
 const DAY_MS: u64 = 86_400_000;
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn an_extension_reaches_the_replica_and_survives_its_restart_and_a_failover() {
     for is_clean in [false, true] {
         let mut pair = quarantined_pair();
@@ -406,6 +407,7 @@ async fn a_replica_extends_a_quarantine_to_its_own_window_only_once_it_is_the_ow
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn the_end_of_a_quarantine_is_replicated_and_saved_before_it_is_forgotten() {
     for is_clean in [false, true] {
         let mut pair = quarantined_pair();

@@ -158,6 +158,7 @@ fn a_flipped_byte_in_a_row_loses_only_its_block_and_is_reported() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn no_flipped_byte_in_an_sst_file_goes_unnoticed() {
     let dir = filled(Location::Sst);
     for name in with_extension(dir.path(), "sst") {
@@ -190,6 +191,7 @@ fn a_frame_header_that_rocksdb_would_misread_is_repaired() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn no_flipped_byte_in_the_manifest_goes_unnoticed() {
     let dir = filled(Location::Sst);
     let mut manifests = files(dir.path());
@@ -218,6 +220,7 @@ fn header_offsets(wal: &[u8]) -> Vec<usize> {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn no_flipped_byte_in_the_wal_goes_unnoticed() {
     for location in [Location::Wal, Location::Sst] {
         let dir = filled(location);
@@ -239,6 +242,7 @@ fn no_flipped_byte_in_the_wal_goes_unnoticed() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn no_truncated_wal_goes_unnoticed() {
     for location in [Location::Wal, Location::Sst] {
         let dir = filled(location);
@@ -302,6 +306,7 @@ fn a_flipped_byte_in_meta_prevents_the_start() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn no_missing_file_goes_unnoticed() {
     type Expected = fn(&StartOutcome) -> bool;
     for location in [Location::Wal, Location::Sst] {

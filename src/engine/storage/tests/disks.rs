@@ -53,7 +53,7 @@ impl Drop for Tmpfs {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 fn a_full_disk_is_a_typed_error_and_loses_no_synced_commit() {
     let disk = Tmpfs::mount("40m");
     let path = disk.path().join("data");
@@ -96,7 +96,7 @@ fn a_full_disk_is_a_typed_error_and_loses_no_synced_commit() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 fn a_read_only_directory_is_reported_as_not_writable() {
     let disk = Tmpfs::mount("40m");
     open(disk.path(), true).unwrap().close().unwrap();
@@ -123,7 +123,7 @@ fn a_failed_wal_sync_at_start_up_makes_the_next_start_assume_a_power_loss() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root (tools/test --all)"]
 fn a_start_needs_no_space_to_flush_the_wal_and_detects_its_later_truncation() {
     const MEGABYTE: usize = 1 << 20;
     let disk = Tmpfs::mount("400m");

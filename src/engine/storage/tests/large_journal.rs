@@ -32,6 +32,7 @@ fn wal_bytes(dir: &Path) -> usize {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn commits_are_not_throttled_while_earlier_ones_are_flushed() {
     let dir = tempfile::tempdir().unwrap();
     let (store, ..) = start(dir.path());
@@ -46,6 +47,7 @@ fn commits_are_not_throttled_while_earlier_ones_are_flushed() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_torn_record_stays_lost_and_its_replacement_survives() {
     let dir = tempfile::tempdir().unwrap();
     let (store, ..) = start(dir.path());
@@ -69,6 +71,7 @@ fn a_torn_record_stays_lost_and_its_replacement_survives() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn damage_to_a_retained_wal_is_reported_after_another_start() {
     let dir = tempfile::tempdir().unwrap();
     let (store, ..) = start(dir.path());
@@ -104,6 +107,7 @@ fn damage_to_a_retained_wal_is_reported_after_another_start() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_clean_close_leaves_no_wal_for_dropped_records() {
     let dir = tempfile::tempdir().unwrap();
     let (store, ..) = start(dir.path());
@@ -117,6 +121,7 @@ fn a_clean_close_leaves_no_wal_for_dropped_records() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn repeated_starts_do_not_accumulate_wal_files() {
     let dir = tempfile::tempdir().unwrap();
     let (store, ..) = start(dir.path());
@@ -139,6 +144,7 @@ fn peak_kib() -> usize {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn thousands_of_small_checkpoints_do_not_inflate_a_later_flush() {
     // Other tests would affect the measurement.
     if !isolate_test("thousands_of_small_checkpoints") {

@@ -244,6 +244,7 @@ fn records_that_a_checkpoint_drops_are_written_only_to_the_wal() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_checkpoint_completes_while_a_flush_is_running() {
     // Each record fills one memtable, so the last one triggers a flush as the checkpoint begins.
     const RECORDS: u64 = 12;

@@ -309,6 +309,7 @@ fn explore(scenario: impl Fn() + Send + Sync + Clone + 'static) {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn no_grant_is_released_before_it_is_durable_and_no_wait_hangs() {
     explore(|| {
         let harness = Harness::new(None);
@@ -331,6 +332,7 @@ fn no_grant_is_released_before_it_is_durable_and_no_wait_hangs() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn cancelled_waits_block_no_other_task() {
     explore(|| {
         let harness = Harness::new(None);
@@ -353,6 +355,7 @@ fn cancelled_waits_block_no_other_task() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_wait_that_is_not_polled_blocks_no_other_task() {
     explore(|| {
         let harness = Harness::new(None);
@@ -369,6 +372,7 @@ fn a_wait_that_is_not_polled_blocks_no_other_task() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn after_a_failed_commit_every_wait_ends() {
     explore(|| {
         let harness = Harness::new(Some(2));

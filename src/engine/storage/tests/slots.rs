@@ -319,6 +319,7 @@ fn last_wal(dir: &Path) -> PathBuf {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_wal_torn_anywhere_leaves_each_slot_old_or_new() {
     let small = |byte: u8| {
         let rows = |slot_number| Some((1..=byte * 9).map(|n| row(slot_number, n, byte)).collect());

@@ -34,6 +34,7 @@ async fn check(node: &TestNode, key: &str) -> Reply {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn addresses_in_a_header_are_grouped_by_the_configured_prefix() {
     let one_64 = ["2001:db8::1", "2001:db8::2", "2001:db8::3"];
     let one_56 = ["2001:db8:0:1::1", "2001:db8:0:2::1", "2001:db8:0:3::1"];

@@ -222,6 +222,7 @@ fn inflate_cluster_view(server: &TestServer) {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn client_that_does_not_read_does_not_delay_shutdown() {
     let server = TestServer::start().await;
     inflate_cluster_view(&server);

@@ -149,6 +149,7 @@ async fn a_lost_settlement_is_resent_but_never_reported_as_unknown() {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn reconnect_backoff_is_skipped_once_the_owner_is_known_to_be_alive() {
     for via_new_epoch in [false, true] {
         let cluster = Cluster::start(1, ProxyOptions::default());
@@ -221,6 +222,7 @@ async fn a_lost_command_is_reported_and_never_resent() {
 }
 
 #[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_dead_owner_affects_only_its_own_keys() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
     let one = cluster.node(1);

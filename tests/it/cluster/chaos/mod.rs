@@ -60,43 +60,49 @@ fn workload() -> Workload {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --slow chaos)"]
 async fn survives_a_kill() {
     assert_survives(&[Fault::Killed]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --slow chaos)"]
 async fn survives_a_kill_until_failover() {
     assert_survives(&[Fault::Lost]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --slow chaos)"]
 async fn survives_a_pause() {
     assert_survives(&[Fault::Stopped]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --slow chaos)"]
 async fn survives_a_partition_from_peers() {
     assert_survives(&[Fault::Partitioned]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --slow chaos)"]
 async fn survives_a_partition_from_everyone() {
     assert_survives(&[Fault::Isolated]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --slow chaos)"]
 async fn survives_a_wiped_disk() {
     assert_survives(&[Fault::Wiped]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "needs root and a quiet machine (tools/test --slow chaos)"]
 async fn survives_a_full_disk() {
     assert_survives(&[Fault::DiskFull]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "needs root and a quiet machine (tools/test --slow chaos)"]
 async fn survives_all_faults_in_turn() {
     assert_survives(&Fault::ALL).await;
 }

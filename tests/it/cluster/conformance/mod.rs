@@ -49,6 +49,7 @@ async fn assert_pass(cluster: &Cluster, client: &Client, cases: Vec<&Value>, con
 }
 
 #[tokio::test]
+#[ignore = "needs a quiet machine (tools/test --all)"]
 async fn the_client_passes_the_conformance_table() {
     let table: Value = serde_json::from_str(CASES).unwrap();
     let mut ordinary = Vec::new();

@@ -86,7 +86,7 @@ async fn most_under_replicated(admins: Vec<Admin>) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "needs root and a quiet machine (tools/test --slow power-cut)"]
 async fn nodes_that_are_in_sync_stay_so_while_one_takes_its_slots_back() {
     let mut rack = Rack::start("nodes_that_are_in_sync_stay_so").await;
     for (returning, next) in [(0, 1), (1, 2), (2, 0)] {
@@ -118,7 +118,7 @@ async fn nodes_that_are_in_sync_stay_so_while_one_takes_its_slots_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "needs root and a quiet machine (tools/test --slow power-cut)"]
 async fn once_all_nodes_are_in_sync_stopping_the_next_loses_nothing() {
     let mut rack = Rack::start("once_all_nodes_are_in_sync").await;
     for (returning, next, delay_s, stop) in [

@@ -144,7 +144,7 @@ impl Rack {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "needs root and a quiet machine (tools/test --slow power-cut)"]
 async fn when_one_node_loses_power_no_grant_is_lost() {
     let mut rack = Rack::start("when_one_node_loses_power").await;
     for (index, policies) in [
@@ -170,7 +170,7 @@ async fn when_one_node_loses_power_no_grant_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "needs root and a quiet machine (tools/test --slow power-cut)"]
 async fn when_all_nodes_lose_power_no_fsync_grant_is_lost() {
     let mut rack = Rack::start("when_all_nodes_lose_power_no_fsync").await;
     for _ in 0..CUTS {
@@ -181,7 +181,7 @@ async fn when_all_nodes_lose_power_no_fsync_grant_is_lost() {
 
 /// Shows that the other tests can fail: the same cuts take what was not synced, and it is noticed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "needs root and a quiet machine (tools/test --slow power-cut)"]
 async fn when_all_nodes_lose_power_grants_without_fsync_are_lost() {
     const MAX_CUTS: usize = 4 * CUTS;
 

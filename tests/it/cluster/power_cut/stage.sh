@@ -36,8 +36,6 @@ stage_power_cut() {
     cannot_run "the power-cut stage, which needs three free loop devices and a kernel with ext4"
     return
   fi
-  # Build first, because Cargo cannot download crates in the namespaces.
-  step cargo test "${workspace[@]}" --profile "$profile" --test it --no-run || return
-  step in_namespaces cargo nextest run --profile "$tier" --run-ignored all "${workspace[@]}" \
-    --cargo-profile "$profile" --test it --no-capture -E 'test(/^cluster::power_cut::/)'
+  # Only nextest runs in the namespaces. The tests are built outside, where Cargo can download crates.
+  nextest_wrapper=in_namespaces can_use_root=true run_tests_of_this_stage it --no-capture
 }

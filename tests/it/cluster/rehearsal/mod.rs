@@ -36,6 +36,7 @@ const ROUND: Duration = Duration::from_secs(15 * 60);
 const MAX_PRINTED_VIOLATIONS: usize = 50;
 
 #[test]
+#[ignore = "needs a quiet machine (tools/test --slow rehearsal)"]
 fn limits_hold_while_an_operator_follows_the_manual() {
     let duration = duration_from_env("RATELIMIT_REHEARSAL_SECONDS", ROUND);
     let logs = create_log_directory();

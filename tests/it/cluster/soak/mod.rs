@@ -69,6 +69,7 @@ impl Process {
 type Processes = Arc<Mutex<[Option<Process>; NODES]>>;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a quiet machine (tools/test --slow soak)"]
 async fn limits_hold_and_resources_level_off() {
     let duration = duration_from_env("RATELIMIT_SOAK_SECONDS", DEFAULT_DURATION);
     let mut cluster = Cluster::start_with(NODES, 3, &callers::policies(0), SETTINGS).await;

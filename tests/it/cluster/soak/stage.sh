@@ -6,7 +6,7 @@ stage_soak() {
   require gnuplot tools/internal/install-gnuplot || return
   local samples=$target/tmp/soak.csv
   rm -f "$samples" "$logs/soak.csv" "$logs/soak.svg"
-  nextest --test it --no-capture -E 'test(/^cluster::soak::limits_hold/)'
+  run_tests_of_this_stage it --no-capture
   # A run that has failed needs its plot most.
   step cp "$samples" "$logs/soak.csv" || return
   step gnuplot -c tests/it/cluster/soak/plot.gnuplot "$samples" "$logs/soak.svg" || return

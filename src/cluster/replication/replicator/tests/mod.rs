@@ -313,6 +313,7 @@ fn a_stream_whose_send_queue_is_full_is_closed_without_blocking_commits() {
 }
 
 #[test]
+#[ignore = "takes long (tools/test --all)"]
 fn a_stream_with_too_many_unsynced_commits_is_closed() {
     let (replicator, send_queue) = setup();
     let mut seq = 0;

@@ -181,6 +181,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
+    #[ignore = "takes long (tools/test --all)"]
     fn a_feature_changes_no_decision_cause_retry_time_or_usage(
         others in any_features(),
         feature in select(Feature::VARIANTS),

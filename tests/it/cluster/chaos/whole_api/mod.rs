@@ -40,11 +40,13 @@ const CALLERS: usize = 48;
 const OUTAGE: Duration = Duration::from_secs(6);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --slow chaos)"]
 async fn no_request_stops_a_node_with_three_replicas() {
     assert_no_request_stops_a_node(5, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn no_request_stops_a_node_with_one_replica() {
     assert_no_request_stops_a_node(4, 1).await;
 }

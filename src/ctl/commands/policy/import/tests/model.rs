@@ -83,6 +83,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
+    #[ignore = "takes long (tools/test --all)"]
     fn every_descriptor_gets_the_limit_and_counter_of_the_original(
         tree in any_descriptors(3),
         requests in vec(vec(("[ab]", "[x?*y]{1,3}|x"), 1..4), 60),

@@ -9,8 +9,8 @@ import { createInterface } from "node:readline";
 import { before, type TestContext, test } from "node:test";
 import type { ClientOptions } from "distributed-rate-limiter";
 import { startTestNode } from "distributed-rate-limiter/testing";
-import { assertCorsWorks, corsExample } from "./cors.js";
-import { PACKAGE, PATIENT, REFUSING, REPOSITORY, run } from "./support.js";
+import { assertCorsWorks, corsExample } from "../cors.js";
+import { PACKAGE, PATIENT, REFUSING, REPOSITORY, run } from "../support.js";
 
 const require = createRequire(import.meta.url);
 const NEXT = require.resolve("next/dist/bin/next");
@@ -28,7 +28,7 @@ const [proxy = "", route = "", command = "", output = "", ...untested] = blocks;
 /** Packs a copy without scripts, since `prepare` would rewrite dist/ while other tests load it. */
 async function installSdk(): Promise<void> {
   const copy = `${APPLICATION}/sdk`;
-  const manifest = { ...require("../package.json"), scripts: {} };
+  const manifest = { ...require("../../package.json"), scripts: {} };
   await cp(`${PACKAGE}/dist`, `${copy}/dist`, { recursive: true });
   await writeFile(`${copy}/package.json`, JSON.stringify(manifest));
   const { stdout } = await run("npm", ["pack", "--silent", copy], { cwd: APPLICATION });
