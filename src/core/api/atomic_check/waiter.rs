@@ -526,7 +526,9 @@ mod tests {
                 _ => "wait",
             };
             self.log.lock().push(format!("{verb} {key}"));
-            let scripted = self.script.lock().pop_front_if(|_| key == "b");
+            let scripted = (key == "b")
+                .then(|| self.script.lock().pop_front())
+                .flatten();
             let (delay_ms, decision) = scripted.unwrap_or_else(|| (0, grant()));
             let response = ResponseBody::Decisions(vec![Ok(decision)]);
             Box::pin(sleep(Duration::from_millis(delay_ms)).map(|()| Ok(response)))
