@@ -1,4 +1,4 @@
-"""Renders the results as an SVG image: one panel of horizontal bars per workload."""
+"""Renders results as SVG images: a panel of bars per workload, and a plot per flooded way in."""
 
 from html import escape
 
@@ -22,6 +22,8 @@ LABEL_WIDTH = 175
 BAR_WIDTH = 175
 ROW_HEIGHT = 22
 HEADING_HEIGHT = 44
+PLOT_WIDTH = 250
+PLOT_HEIGHT = 130
 
 # The image has its own background, so it stays legible if a page's theme is not the system's.
 STYLE = """
@@ -37,6 +39,8 @@ line { stroke: var(--text, #1f2328) }
 .label { text-anchor: end }
 .ours { fill: var(--ours, #0969da) }
 .other { fill: var(--other, #afb8c1) }
+.axis { fill: none; stroke: var(--muted, #59636e) }
+.curve { fill: none; stroke: var(--ours, #0969da); stroke-width: 2.5 }
 .limit { stroke-dasharray: 3 3 }
 """
 
@@ -104,13 +108,52 @@ def render(results):
     for note in notes:
         y += 17
         elements.append(text(MARGIN, y - 5, note, "muted"))
-    width = 2 * (MARGIN + PANEL_WIDTH)
-    height = y + MARGIN - 5
+    title = "Throughput, latency and accuracy of rate limiters"
+    return image(title, 2 * (MARGIN + PANEL_WIDTH), y + MARGIN - 5, elements)
+
+
+def overload_plot(title, rows, left, top):
+    """Plots the decided checks against the offered ones, as multiples of the capacity."""
+
+    def point(offered, decided):
+        return left + PLOT_WIDTH * offered / 4, top + PLOT_HEIGHT * (1 - decided / 1.5)
+
+    def polyline(values, style):
+        points = " ".join("{:.1f},{:.1f}".format(*point(*value)) for value in values)
+        return f'<polyline points="{points}" class="{style}"/>'
+
+    capacity = rows[0]["capacity"]
+    yield text(left, top - 8, f"{title}: capacity {capacity:,.0f} a second", "title")
+    yield polyline([(0, 1.5), (0, 0), (4, 0)], "axis")
+    yield polyline([(0, 0), (1, 1), (4, 1)], "axis limit")
+    for factor in range(5):
+        x, y = point(factor, 0)
+        yield text(x - 4, round(y) + 16, f"{factor}×", "muted")
+    x, y = point(0, 1)
+    yield text(x - 6, round(y) + 4, "1×", "muted label")
+    measured = [(row["offered"] / capacity, row["decided"] / capacity) for row in rows]
+    yield polyline([(0, 0), *measured], "curve")
+
+
+def render_overload(sweeps):
+    title = "Decided checks against offered checks. The dashed line is the ideal."
+    cell_width = PLOT_WIDTH + 3 * MARGIN
+    cell_height = PLOT_HEIGHT + 3 * MARGIN
+    elements = [text(MARGIN, MARGIN + 4, title)]
+    for index, (name, rows) in enumerate(sweeps.items()):
+        row, column = divmod(index, 3)
+        left = 2 * MARGIN + column * cell_width
+        elements += overload_plot(name, rows, left, 3 * MARGIN + row * cell_height)
+    lines = (len(sweeps) + 2) // 3
+    return image(title, 3 * cell_width + MARGIN, 2 * MARGIN + lines * cell_height, elements)
+
+
+def image(title, width, height, elements):
     return "\n".join(
         [
             f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
             f'viewBox="0 0 {width} {height}" role="img">',
-            "<title>Throughput, latency and accuracy of rate limiters</title>",
+            f"<title>{title}</title>",
             f"<style>{STYLE}</style>",
             '<rect width="100%" height="100%" rx="6" class="back"/>',
             *elements,

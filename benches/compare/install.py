@@ -13,7 +13,7 @@ from harness import ROOT, BenchError, run
 REDIS_VERSION = "8.8"
 THROTTLECRAB_VERSION = "0.4.40"
 SDKS = ROOT / "src/sdk"
-SDK_GENERATORS = ["python/benchmark.py", "typescript/bench/cpu.js", "go/bench/main.go"]
+SDK_GENERATORS = ["python/benchmark.py", "typescript/bench/cpu.js", "go/bench/main.go", "go/bench/flood.go"]
 
 
 def redis(directory):
@@ -50,9 +50,9 @@ def gubernator(_directory):
     raise BenchError("pass its binary with --gubernator PATH")
 
 
-def load_generator(directory):
-    source = Path(__file__).with_name("loadgen.rs")
-    program = directory / "loadgen"
+def load_generator(directory, name="loadgen"):
+    source = Path(__file__).with_name(f"{name}.rs")
+    program = directory / name
     if not program.exists() or program.stat().st_mtime < source.stat().st_mtime:
         directory.mkdir(parents=True, exist_ok=True)
         run("rustc", "-O", "--edition", "2024", "-o", program, source, cwd=ROOT)

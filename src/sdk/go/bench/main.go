@@ -25,6 +25,7 @@ type options struct {
 	InFlight        int       `json:"in_flight"`
 	Rate            int       `json:"rate"`
 	Keys            int       `json:"keys"`
+	Policy          string    `json:"policy"`
 	RunSeconds      []float64 `json:"run_seconds"`
 	IncrexArguments []any     `json:"increx_arguments"`
 }
@@ -47,13 +48,18 @@ func main() {
 	var opts options
 	exitOnError(json.Unmarshal([]byte(os.Args[1]), &opts))
 
+	output := json.NewEncoder(os.Stdout)
+	if opts.Client == "flood" {
+		exitOnError(output.Encode(flood(opts)))
+		return
+	}
+
 	connect := connectSDK
 	if opts.Client == "redis" {
 		connect = connectRedis
 	}
 	check := connect(opts)
 
-	output := json.NewEncoder(os.Stdout)
 	for _, seconds := range opts.RunSeconds {
 		exitOnError(output.Encode(measure(opts, check, seconds)))
 	}
@@ -88,19 +94,31 @@ func measure(opts options, check checkFunc, seconds float64) report {
 	var checks atomic.Int64
 	var allowed atomic.Int64
 	var totalLatency atomic.Int64
-	var callers sync.WaitGroup
 	started := time.Now()
 	cpuBefore := cpuTime()
 
-	checkRandomKey := func() {
+	generate(opts, seconds, func() {
 		sent := time.Now()
 		if check("key-" + strconv.Itoa(rand.IntN(opts.Keys))) {
 			allowed.Add(1)
 		}
 		totalLatency.Add(int64(time.Since(sent)))
 		checks.Add(1)
-	}
+	})
 
+	return report{
+		Checks:              checks.Load(),
+		Allowed:             allowed.Load(),
+		Seconds:             time.Since(started).Seconds(),
+		TotalLatencySeconds: time.Duration(totalLatency.Load()).Seconds(),
+		CPUSeconds:          (cpuTime() - cpuBefore).Seconds(),
+	}
+}
+
+// generate calls checkRandomKey on a schedule or in a closed loop, and waits for all calls.
+func generate(opts options, seconds float64, checkRandomKey func()) {
+	var callers sync.WaitGroup
+	started := time.Now()
 	if opts.Rate > 0 {
 		interval := time.Second / time.Duration(opts.Rate)
 		for due := time.Duration(0); due.Seconds() < seconds; due += interval {
@@ -117,14 +135,6 @@ func measure(opts options, check checkFunc, seconds float64) report {
 		}
 	}
 	callers.Wait()
-
-	return report{
-		Checks:              checks.Load(),
-		Allowed:             allowed.Load(),
-		Seconds:             time.Since(started).Seconds(),
-		TotalLatencySeconds: time.Duration(totalLatency.Load()).Seconds(),
-		CPUSeconds:          (cpuTime() - cpuBefore).Seconds(),
-	}
 }
 
 func cpuTime() time.Duration {

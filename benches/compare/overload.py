@@ -1,0 +1,370 @@
+"""Offers three replicas more checks than they can decide, and shows what callers get.
+
+The nodes share one core, and the load has the others. Exits with 1 if a key that has spent its limit
+passes, a node applies `on_failure`, a slot moves, or the cluster does not recover.
+
+A generator's report has `seconds`, the number of `outcomes` by name, and the `latency_us` of the
+decided checks. An outcome is `allowed`, `denied`, `degraded`, or the code of an error.
+"""
+
+import argparse
+import contextlib
+import http.client
+import itertools
+import json
+import os
+import resource
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+import chart
+import harness
+import install
+from harness import BenchError, Cluster, run
+
+KEYS = 15_000
+SPENT_KEYS = 30
+SPENT_LIMIT = 5
+# Both policies fail open, so that an overload which looks like an outage lets spent keys pass.
+POLICIES = f"""limit = "1000000/hour"
+on_failure = "allow"
+
+[policy.spent]
+limit = "{SPENT_LIMIT}/hour"
+on_failure = "allow"
+
+[[envoy]]
+domain = "edge"
+rule = [
+  {{ match = [{{ key = "load" }}], policy = "load" }},
+  {{ match = [{{ key = "spent" }}], policy = "spent" }},
+]"""
+
+# The checks in flight with which each way in reaches its capacity.
+IN_FLIGHT = {"http": 192, "grpc": 192, "resp": 2048, "rust": 2048, "go": 1024}
+TITLES = {"http": "HTTP/1", "grpc": "gRPC", "resp": "Redis port", "rust": "Rust client", "go": "Go SDK"}
+
+BYSTANDER_INTERVAL = 0.05
+BYSTANDER_TIMEOUT = 3
+# The cluster has recovered once all bystanders have been served this quickly for a second.
+QUICK_SECONDS = 0.25
+LONGEST_RECOVERY_SECONDS = 30
+
+ROW = "{:<14} {:>8} {:>8} {:>5} {:>7} {:>7} {:>10} {:>6} {:>8}  {}"
+HEADINGS = ["load", "offered", "decided", "share", "p50 ms", "p99 ms", "bystanders", "passed"]
+HEADINGS += ["recovery", "errors"]
+
+
+def check(address, policy, key):
+    """Sends one check over HTTP, and returns its outcome."""
+    connection = http.client.HTTPConnection(address, timeout=BYSTANDER_TIMEOUT)
+    with contextlib.closing(connection):
+        try:
+            connection.request("GET", f"/v1/check/{policy}?key={key}")
+            body = json.loads(connection.getresponse().read())
+        except (OSError, ValueError, http.client.HTTPException):
+            return "timeout"
+    return body.get("code") or ("degraded" if body["source"] == "degraded" else "allowed")
+
+
+class Nodes(Cluster):
+    def __init__(self, binaries, core):
+        super().__init__(binaries, nodes=3, replicas=3)
+        self.policy = POLICIES
+        self.core = core
+
+    def spawn(self, *command):
+        super().spawn("taskset", "--cpu-list", self.core, *command)
+
+    def spend_limits(self):
+        for key, _ in itertools.product(range(SPENT_KEYS), range(SPENT_LIMIT)):
+            if check(self.http_addresses[0], "spent", f"key-{key}") != "allowed":
+                raise BenchError("an idle cluster has failed a check")
+
+    def slots_by_node(self):
+        return sorted((node["node"], node["slots"]) for node in self.ctl("ring")["nodes"])
+
+    def settle(self):
+        self.wait_until(lambda: self.is_balanced() and self.ctl("status")["may_lose_one"], 300, 1)
+
+
+@dataclass
+class Visit:
+    """A bystander's check."""
+
+    policy: str
+    started: float
+    latency: float
+    outcome: str
+
+    @property
+    def is_decided(self):
+        return self.outcome in ("allowed", "denied")
+
+
+class Bystanders:
+    """Checks keys that are far below their limit, and keys that have spent it, at a low rate."""
+
+    def __init__(self, addresses):
+        self.addresses = addresses
+        self.visits = []
+        self.is_done = threading.Event()
+        self.thread = threading.Thread(target=self.run)
+
+    def __enter__(self):
+        self.thread.start()
+        return self
+
+    def __exit__(self, *_):
+        self.is_done.set()
+        self.thread.join()
+
+    def run(self):
+        with ThreadPoolExecutor(2 * round(BYSTANDER_TIMEOUT / BYSTANDER_INTERVAL)) as pool:
+            for number in itertools.count():
+                address = self.addresses[number % len(self.addresses)]
+                pool.submit(self.visit, address, "load", f"bystander-{number}")
+                # The first spent key is the one that floods.
+                pool.submit(self.visit, address, "spent", f"key-{1 + number % (SPENT_KEYS - 1)}")
+                if self.is_done.wait(BYSTANDER_INTERVAL):
+                    return
+
+    def visit(self, address, policy, key):
+        started = time.monotonic()
+        outcome = check(address, policy, key)
+        self.visits.append(Visit(policy, started, time.monotonic() - started, outcome))
+
+    def wait_for_recovery(self, flood_end):
+        """Returns how long after `flood_end` the last bystander was disturbed, or None if that goes on."""
+        while time.monotonic() < flood_end + LONGEST_RECOVERY_SECONDS:
+            time.sleep(0.2)
+            visits = list(self.visits)
+            disturbed = [v.started for v in visits if not v.is_decided or v.latency > QUICK_SECONDS]
+            quiet_since = max([flood_end, *disturbed])
+            if any(visit.started > quiet_since + 1 for visit in visits):
+                return quiet_since - flood_end
+        return None
+
+
+@dataclass
+class Load:
+    policy: str
+    keys: int
+    # Checks per second, or 0 for as many as the nodes decide.
+    rate: int
+    seconds: float
+
+
+class Generator:
+    """Sends checks to the first `node_count` nodes, by one way in."""
+
+    def __init__(self, name, nodes, node_count=3):
+        self.name = name
+        self.nodes = nodes
+        self.node_count = node_count
+        if name == "go":
+            self.program = install.go_generator(harness.PROGRAMS)
+        elif name != "rust":
+            self.program = install.load_generator(harness.PROGRAMS, "flood")
+
+    def generate(self, load):
+        generators = {"rust": self.generate_in_rust, "go": self.generate_in_go}
+        return generators.get(self.name, self.generate_over_tcp)(load)
+
+    def generate_over_tcp(self, load):
+        addresses = self.nodes.resp_addresses if self.name == "resp" else self.nodes.http_addresses
+        options = vars(load) | {
+            "protocol": self.name,
+            "addresses": ",".join(addresses[: self.node_count]),
+            "in_flight": IN_FLIGHT[self.name],
+        }
+        return json.loads(run(*self.program, *(f"{k}={v}" for k, v in options.items()), timeout=120))
+
+    def generate_in_go(self, load):
+        options = vars(load) | {
+            "client": "flood",
+            "urls": [f"http://{address}" for address in self.nodes.http_addresses],
+            "in_flight": IN_FLIGHT[self.name],
+            "run_seconds": [load.seconds],
+        }
+        return json.loads(run(*self.program, json.dumps(options), timeout=120))
+
+    def generate_in_rust(self, load):
+        # With a worker for each check of a second, the schedule hardly ever waits.
+        workers = min(load.rate, 65_536) or IN_FLIGHT[self.name]
+        report = self.nodes.ctl(
+            *("debug", "load", "--policy", load.policy, "--keys", load.keys, "--deadline", "3s"),
+            *("--duration", f"{round(1000 * load.seconds)}ms", "--connections", 8),
+            *("--concurrency", workers, *(["--rate", load.rate] if load.rate else [])),
+        )
+        outcomes = {name: report[name] for name in ("allowed", "denied", "not_sent")}
+        outcomes |= report["errors_by_kind"]
+        outcomes = {name.replace("_", "-"): count for name, count in outcomes.items()}
+        return report | {"seconds": load.seconds, "outcomes": outcomes}
+
+
+def decided_per_second(report):
+    outcomes = Counter(report["outcomes"])
+    return (outcomes["allowed"] + outcomes["denied"]) / report["seconds"]
+
+
+def measure(generator, load, capacity):
+    """Offers the load while bystanders look on, and returns a row of the results."""
+    nodes = generator.nodes
+    with Bystanders(nodes.http_addresses[: generator.node_count]) as bystanders:
+        flood_end = time.monotonic() + load.seconds
+        report = generator.generate(load)
+        recovery = bystanders.wait_for_recovery(flood_end)
+
+    outcomes = Counter(report["outcomes"])
+    during = [visit for visit in bystanders.visits if visit.started < flood_end]
+    seen = Counter((visit.policy, visit.outcome) for visit in bystanders.visits)
+    passed = seen["spent", "allowed"] + seen["spent", "degraded"]
+    if load.policy == "spent":
+        passed += outcomes["allowed"] + outcomes["degraded"]
+    return {
+        "capacity": capacity,
+        "offered": (outcomes.total() - outcomes["not-sent"]) / report["seconds"],
+        "decided": decided_per_second(report),
+        "latency_us": report["latency_us"],
+        "errors": {name: n for name, n in outcomes.most_common() if n and name not in ("allowed", "denied")},
+        "bystanders_served": sum(visit.is_decided for visit in during) / len(during),
+        "spent_keys_passed": passed,
+        "degraded": outcomes["degraded"] + seen["load", "degraded"],
+        "recovery_seconds": recovery,
+    }
+
+
+def print_row(name, row):
+    recovery = row["recovery_seconds"]
+    line = ROW.format(
+        name,
+        f"{row['offered']:,.0f}",
+        f"{row['decided']:,.0f}",
+        f"{row['decided'] / row['capacity']:.0%}",
+        *(f"{row['latency_us'][percentile] / 1000:,.0f}" for percentile in ("p50", "p99")),
+        f"{row['bystanders_served']:.0%}",
+        row["spent_keys_passed"],
+        "never" if recovery is None else f"{recovery:.1f} s",
+        ", ".join(f"{count:,} {name}" for name, count in row["errors"].items()),
+    )
+    print(line.rstrip())
+
+
+def faults_of(row):
+    return Counter(
+        {
+            "spent keys passed": row["spent_keys_passed"],
+            "checks were degraded": row["degraded"],
+            "floods had no end": row["recovery_seconds"] is None,
+        }
+    )
+
+
+def find_capacity(generator, policy, keys, seconds):
+    capacity = decided_per_second(generator.generate(Load(policy, keys, 0, seconds)))
+    if not capacity:
+        raise BenchError("no check was decided")
+    return capacity
+
+
+def sweep(generator, args, faults):
+    """Returns the rows for many keys, after printing them and those for one spent key."""
+    nodes = generator.nodes
+    capacity = find_capacity(generator, "load", KEYS, args.seconds)
+    print(f"\n{TITLES[generator.name]}: the capacity is {capacity:,.0f} checks a second")
+    print(ROW.format(*HEADINGS))
+
+    def flood(name, load, capacity):
+        slots = nodes.slots_by_node()
+        row = measure(generator, load, capacity)
+        print_row(name, row)
+        faults.update(faults_of(row))
+        faults["floods moved slots"] += nodes.slots_by_node() != slots
+        nodes.settle()
+        return row
+
+    rows = []
+    for factor in args.factors:
+        load = Load("load", KEYS, round(factor * capacity), args.seconds)
+        rows.append(flood(f"{factor:g} x", load, capacity))
+
+    # A denial costs less than a grant, so one spent key has a capacity of its own.
+    capacity = find_capacity(generator, "spent", 1, args.seconds)
+    flood("2 x, one key", Load("spent", 1, round(2 * capacity), args.seconds), capacity)
+    return rows
+
+
+def fail_over(nodes, seconds):
+    """Kills a node at half of the capacity, right after a flood."""
+    generator = Generator("http", nodes, node_count=2)
+    capacity = find_capacity(generator, "load", KEYS, seconds)
+    generator.generate(Load("load", KEYS, round(2 * capacity), seconds))
+
+    threading.Timer(2, nodes.processes[-1].kill).start()
+    row = measure(generator, Load("load", KEYS, round(capacity / 2), 2 + seconds), capacity)
+    print("\nHTTP/1, while a node is killed two seconds after a flood")
+    print_row("0.5 x", row)
+    return row
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(
+        prog="tools/bench overload", description=__doc__.rpartition("\n\n")[0]
+    )
+    add = parser.add_argument
+    add("--ways", nargs="*", choices=TITLES, default=list(TITLES), help="the ways in (default: all)")
+    add(
+        *("--factors", "-x"),
+        nargs="+",
+        type=float,
+        default=[0.5, 1, 1.5, 2, 4],
+        help="the loads, as multiples of the capacity (default: 0.5 1 1.5 2 4)",
+    )
+    add("--seconds", type=float, default=5, help="the length of each run (default: 5)")
+    add("--binaries", metavar="DIR", help="use these binaries instead of building them")
+    return parser.parse_args()
+
+
+def main():
+    args = parse_arguments()
+    # Unwind on SIGTERM, which stops the nodes.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    sys.stdout.reconfigure(line_buffering=True)
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+
+    binaries = harness.release_binaries(args.binaries)
+    print(harness.describe_machine())
+    node_core, *load_cores = sorted(os.sched_getaffinity(0))
+    if not load_cores:
+        raise BenchError("this needs two cores: one for the nodes, and one for the load")
+    os.sched_setaffinity(0, load_cores)
+
+    faults = Counter()
+    with Nodes(binaries, node_core) as nodes:
+        nodes.spend_limits()
+        sweeps = {TITLES[name]: sweep(Generator(name, nodes), args, faults) for name in args.ways}
+        failover = fail_over(nodes, args.seconds)
+
+    harness.write_raw_results("overload.json", {"sweeps": sweeps, "failover": failover})
+    plot = harness.RAW_RESULTS / "overload.svg"
+    plot.write_text(chart.render_overload(sweeps))
+    print(f"\nThe plot is in {plot.relative_to(harness.ROOT)}.")
+    if +faults:
+        raise BenchError(", ".join(f"{count:,} {name}" for name, count in (+faults).items()))
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except (BenchError, OSError, subprocess.SubprocessError) as error:
+        sys.exit(f"tools/bench overload: {error}")
+    except KeyboardInterrupt:
+        sys.exit(130)
