@@ -66,11 +66,17 @@ enum Protocol {
 }
 
 impl Protocol {
-    /// The checks in flight on one connection, and on all together.
-    fn bounds(self) -> (usize, usize) {
+    fn checks_per_connection(self) -> usize {
         match self {
-            Self::Http => (1, 15_000),
-            Self::Grpc | Self::Resp => (256, 65_536),
+            Self::Http => 1,
+            Self::Grpc | Self::Resp => 256,
+        }
+    }
+
+    fn connections_per_node(self) -> usize {
+        match self {
+            Self::Http => 5000,
+            Self::Grpc | Self::Resp => 85,
         }
     }
 
@@ -268,7 +274,7 @@ impl Connection {
     }
 
     fn is_full(&self) -> bool {
-        self.in_flight.len() >= self.protocol.bounds().0
+        self.in_flight.len() >= self.protocol.checks_per_connection()
     }
 
     fn queue(&mut self, policy: &str, key: &str, now: Instant) -> io::Result<()> {
@@ -409,6 +415,8 @@ struct Generator {
     connections: Vec<Connection>,
     /// For each node, the connections that are not full. The last one is used first.
     pools: Vec<Vec<usize>>,
+    /// For each node, how many connections were opened.
+    opened: Vec<usize>,
     started: usize,
     stats: Stats,
 }
@@ -422,15 +430,12 @@ impl Generator {
         let now = Instant::now();
         let mut used = Vec::new();
         for _ in 0..checks {
-            let is_full = self.in_flight() >= self.options.protocol.bounds().1;
             self.started += 1;
-            if is_full {
+            let node = self.started % self.pools.len();
+            let Some(index) = self.connection_to(node)? else {
                 self.stats.count("not-sent", 1);
                 continue;
-            }
-
-            let node = self.started % self.pools.len();
-            let index = self.connection_to(node)?;
+            };
             // A prime scatters the keys.
             let key = format!("key-{}", self.started * 7919 % self.options.keys);
             let connection = &mut self.connections[index];
@@ -446,17 +451,22 @@ impl Generator {
         Ok(())
     }
 
-    /// Takes a connection out of the node's pool, or opens one.
-    fn connection_to(&mut self, node: usize) -> io::Result<usize> {
+    /// Takes a connection out of the node's pool, or opens one. `None` if it has too many.
+    fn connection_to(&mut self, node: usize) -> io::Result<Option<usize>> {
         while let Some(index) = self.pools[node].pop() {
             if !self.connections[index].is_lost {
-                return Ok(index);
+                return Ok(Some(index));
             }
         }
+        if self.opened[node] >= self.options.protocol.connections_per_node() {
+            return Ok(None);
+        }
+
+        self.opened[node] += 1;
         let index = self.connections.len();
         let connection = Connection::open(&self.options, node, self.epoll, index)?;
         self.connections.push(connection);
-        Ok(index)
+        Ok(Some(index))
     }
 
     /// Waits for up to a millisecond.
@@ -511,6 +521,7 @@ fn main() -> io::Result<()> {
         epoll: epoll_create1(0),
         connections: Vec::new(),
         pools: vec![Vec::new(); options.addresses.len()],
+        opened: vec![0; options.addresses.len()],
         started: 0,
         stats: Stats::default(),
         options,

@@ -46,8 +46,8 @@ rule = [
   {{ match = [{{ key = "spent" }}], policy = "spent" }},
 ]"""
 
-# The checks in flight with which each way in reaches its capacity.
-IN_FLIGHT = {"http": 192, "grpc": 192, "resp": 2048, "rust": 2048, "go": 1024}
+# The capacity is the better result with this many checks in flight, and with four times as many.
+IN_FLIGHT = {"http": 192, "grpc": 192, "resp": 2048, "rust": 4096, "go": 4096}
 TITLES = {"http": "HTTP/1", "grpc": "gRPC", "resp": "Redis port", "rust": "Rust client", "go": "Go SDK"}
 
 BYSTANDER_INTERVAL = 0.05
@@ -156,9 +156,10 @@ class Bystanders:
 class Load:
     policy: str
     keys: int
-    # Checks per second, or 0 for as many as the nodes decide.
+    # Checks per second, or 0 to keep `in_flight` checks in flight instead.
     rate: int
     seconds: float
+    in_flight: int = 0
 
 
 class Generator:
@@ -182,7 +183,6 @@ class Generator:
         options = vars(load) | {
             "protocol": self.name,
             "addresses": ",".join(addresses[: self.node_count]),
-            "in_flight": IN_FLIGHT[self.name],
         }
         return json.loads(run(*self.program, *(f"{k}={v}" for k, v in options.items()), timeout=120))
 
@@ -190,14 +190,13 @@ class Generator:
         options = vars(load) | {
             "client": "flood",
             "urls": [f"http://{address}" for address in self.nodes.http_addresses],
-            "in_flight": IN_FLIGHT[self.name],
             "run_seconds": [load.seconds],
         }
         return json.loads(run(*self.program, json.dumps(options), timeout=120))
 
     def generate_in_rust(self, load):
         # With a worker for each check of a second, the schedule hardly ever waits.
-        workers = min(load.rate, 65_536) or IN_FLIGHT[self.name]
+        workers = min(load.rate, 65_536) or load.in_flight
         report = self.nodes.ctl(
             *("debug", "load", "--policy", load.policy, "--keys", load.keys, "--deadline", "3s"),
             *("--duration", f"{round(1000 * load.seconds)}ms", "--connections", 8),
@@ -268,7 +267,8 @@ def faults_of(row):
 
 
 def find_capacity(generator, policy, keys, seconds):
-    capacity = decided_per_second(generator.generate(Load(policy, keys, 0, seconds)))
+    loads = [Load(policy, keys, 0, seconds / 2, n * IN_FLIGHT[generator.name]) for n in (1, 4)]
+    capacity = max(decided_per_second(generator.generate(load)) for load in loads)
     if not capacity:
         raise BenchError("no check was decided")
     return capacity

@@ -121,7 +121,7 @@ func generate(opts options, seconds float64, checkRandomKey func()) {
 	started := time.Now()
 	if opts.Rate > 0 {
 		interval := time.Second / time.Duration(opts.Rate)
-		for due := time.Duration(0); due.Seconds() < seconds; due += interval {
+		for due := time.Duration(0); max(due, time.Since(started)).Seconds() < seconds; due += interval {
 			time.Sleep(due - time.Since(started))
 			callers.Go(checkRandomKey)
 		}
