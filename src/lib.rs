@@ -41,10 +41,11 @@
 //!    asks `Caller::authorize` in `src/server/auth/caller.rs` about each policy. `decide` in
 //!    `src/server/http/api/atomic.rs` passes it straight on, because one key needs no rollback.
 //! 3. **Dispatch.** Three calls lead to the engine. `Dispatcher::decide` in
-//!    `src/server/dispatch/mod.rs` admits the check, or refuses it if the node stays overloaded.
-//!    `CheckBatch::start` in `src/server/dispatch/checks.rs`, where all frontends meet, separates
-//!    what is decided here from what is not. `NodeBackend::decide_locally` in
-//!    `src/server/node/backend.rs` enters a *critical section*, in which a panic stops the node.
+//!    `src/server/dispatch/mod.rs` admits the check, or refuses it if the node stays full.
+//!    `CheckBatch::start` in `src/server/dispatch/checks.rs`, where all frontends meet, sheds what an
+//!    overloaded worker has no time for, and separates what is decided here from what is not.
+//!    `NodeBackend::decide_locally` in `src/server/node/backend.rs` enters a *critical section*, in
+//!    which a panic stops the node.
 //! 4. **Find the key.** `Engine::check_batch` in `src/engine/engine.rs` looks up the policy and
 //!    hashes the key. `Checker::decide_batch` in `src/engine/request/check.rs` then calls
 //!    `Table::check` in `src/engine/table/key_table.rs`, or its shortcut `check_prefetched`. Both
@@ -107,6 +108,7 @@
 //! | `src/cluster/transfer` | A copy of a slot is complete before it is used. |
 //! | `src/cluster/peer/admission.rs` | A node whose data directory was restored from an older copy cannot rejoin. |
 //! | `src/cluster/catalog` | No acknowledged change of the policies is lost. |
+//! | `src/server/admission` | A flood does not look like an outage, and a key that floods gets no error that fails open. |
 //! | `src/core/api/atomic_check` | A call with several keys refunds only its own grants, and each of them once. |
 //! | `src/core/api/renewal.rs` | A holder is told of the loss of its reservation before the owner lets it expire. |
 //! | `src/client/lease.rs`, `src/client/driver.rs`, `src/core/runtime/clock.rs` | A leased permit is spent or refunded once, and never spent after its lease has ended. |

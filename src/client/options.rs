@@ -19,8 +19,9 @@ use super::conn::MAX_RECONNECT_DELAY;
 /// override. **To fail open**, set both `on_failure = "allow"` and [`OnUnavailable::Allow`].
 ///
 /// These are always errors: an invalid request or unknown policy, a rejected or expired
-/// certificate, a new key for which there is no room, [`Error::Overloaded`] in the client itself,
-/// [`Error::QueueFull`], [`Error::UnexpectedResponse`] and [`Error::Closed`].
+/// certificate, a new key for which there is no room, a key that is refused for its own flood,
+/// [`Error::Overloaded`] in the client itself, [`Error::QueueFull`], [`Error::UnexpectedResponse`] and
+/// [`Error::Closed`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum OnUnavailable {

@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::ClientConfig;
-use ratelimit_core::api::{ConnectError, Stopwatch};
+use ratelimit_core::api::{ConnectError, Error, Stopwatch};
 use ratelimit_core::protocol::client::{ProvisionalDecisions, ResponseBody};
 use ratelimit_core::protocol::provisional::NeededCommit;
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::telemetry::Lateness;
 use ratelimit_core::types::{NodeId, has_room};
 use ratelimit_transport::tls::Revocations;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::conn::{
@@ -73,6 +74,8 @@ pub struct PeerClientConfig {
 pub struct ForwardBudget {
     checks: AtomicUsize,
     max_checks: usize,
+    /// Wakes one waiting request after each release. If that gets a permit, it wakes the next.
+    room: Notify,
 }
 
 impl ForwardBudget {
@@ -81,6 +84,7 @@ impl ForwardBudget {
         Self {
             checks: AtomicUsize::new(0),
             max_checks,
+            room: Notify::const_new(),
         }
     }
 
@@ -88,14 +92,15 @@ impl ForwardBudget {
     pub fn try_acquire(self: &Arc<Self>, checks: usize, load: usize) -> Option<ForwardPermit> {
         // One large request must not use up a small budget by itself.
         let checks = checks.min(self.max_checks.div_ceil(4));
-        let pending = self.checks.fetch_add(checks, Ordering::Relaxed);
-        let permit = ForwardPermit {
+        let add = |pending| has_room(pending, self.max_checks, load).then_some(pending + checks);
+        self.checks
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+            .ok()?;
+        self.room.notify_one();
+        Some(ForwardPermit {
             budget: Arc::clone(self),
             checks,
-        };
-
-        // If there is no room, dropping the permit undoes the addition.
-        has_room(pending, self.max_checks, load).then_some(permit)
+        })
     }
 }
 
@@ -109,6 +114,7 @@ pub struct ForwardPermit {
 impl Drop for ForwardPermit {
     fn drop(&mut self) {
         self.budget.checks.fetch_sub(self.checks, Ordering::Relaxed);
+        self.budget.room.notify_one();
     }
 }
 
@@ -168,6 +174,18 @@ impl PeerClient {
     pub fn seems_up(&self) -> bool {
         let is_new = self.clock.now() < STALE_ATTEMPT_AGE && self.down_since.lock().is_none();
         self.is_up() || is_new
+    }
+
+    /// Returns whether the peer has responded to any request within the last `span`.
+    pub fn has_responded_within(&self, span: Duration) -> bool {
+        let last_response = self.connection.last_response();
+        last_response.is_some_and(|at| self.clock.now().saturating_sub(at) < span)
+    }
+
+    /// Resolves when a request that has failed with [`ForwardError::Overloaded`] may find room.
+    /// Cancel safe.
+    pub async fn wait_for_room(&self) {
+        self.budget.room.notified().await;
     }
 
     /// Returns the round-trip time to the peer, if it is connected.
@@ -256,6 +274,7 @@ impl PeerClient {
             Ok(Reply::Body(body)) => Ok(body),
             Err(CallFailure::Refused(error)) => Ok(ResponseBody::Failed(error)),
             // The peer's window has been full all the time.
+            Err(CallFailure::NoConnection(Error::Overloaded)) => Err(ForwardError::Overloaded),
             Err(CallFailure::TimedOut { sent: false })
                 if self.connection.health() == Health::Up =>
             {

@@ -289,6 +289,10 @@ impl RetryState {
     /// Converts the last failure into an error whose `may_have_counted` covers all attempts.
     fn final_error(&self, failure: CallFailure) -> Error {
         let last = failure.into_error(self.timeout);
+        if matches!(last, Error::Refused(WireError::KeyOverloaded { .. })) && self.may_have_counted
+        {
+            return WireError::ResponseLost.into();
+        }
         if !last.is_unavailable() {
             return last;
         }
@@ -489,6 +493,7 @@ mod tests {
             CallFailure::TimedOut { sent: false },
             CallFailure::NoConnection(Error::Overloaded),
             CallFailure::Refused(WireError::Overloaded { retry_ms: u32::MAX }),
+            CallFailure::Refused(WireError::KeyOverloaded { retry_ms: 1 }),
         ] {
             let mut state = call(RequestClass::Repeatable);
             let first_attempt = state.clone().on_failure(failure.clone(), START, 0.0);

@@ -17,8 +17,8 @@ use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::protocol::provisional::NeededCommit;
 use ratelimit_core::types::{DurabilityLevel, NodeId, Slot, SlotTime, validate_key};
 
-use crate::clock::boot_now_ms;
 use crate::clock::wall::WallClockMonitor;
+use crate::clock::{boot_now_ms, mono_now};
 use crate::error::EngineError;
 use crate::options::{EngineOptions, NodeInfo, NodeRole};
 use crate::policy::registry::{self, ActivePolicy, PolicyCache, PolicyRegistry};
@@ -50,6 +50,7 @@ use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::store::Store;
 use crate::table::{Table, key};
 use crate::telemetry::denials::DenialKey;
+use crate::telemetry::load::LoadMeter;
 use crate::telemetry::metrics::{CommitLatencies, DegradedReason, EngineCounters};
 
 /// The hooks of an engine that is not part of a cluster.
@@ -71,6 +72,7 @@ pub struct Engine {
     wall_clock: Arc<WallClockMonitor>,
     quorum: Arc<dyn CommitQuorum>,
     counters: Arc<EngineCounters>,
+    load: LoadMeter,
     recorder: DecisionRecorder,
     waiters: Arc<WaitQueues>,
     disk_space: DiskSpaceMonitor,
@@ -139,6 +141,7 @@ impl Engine {
             wall_clock,
             quorum,
             counters,
+            load: LoadMeter::default(),
             stored_acceptor_states: recovered.acceptor_states,
             incomplete_slots: recovered.incomplete_slots,
         };
@@ -597,6 +600,10 @@ impl Engine {
         &self.counters
     }
 
+    pub const fn load(&self) -> &LoadMeter {
+        &self.load
+    }
+
     pub fn table(&self) -> &Table {
         self.states.table()
     }
@@ -669,6 +676,10 @@ impl GrantTracker for Engine {
             return None;
         }
         self.quorum.commits_needed_from(replica, barriers)
+    }
+
+    fn is_overloaded(&self) -> bool {
+        self.load.is_overloaded(mono_now())
     }
 
     fn record_replaced_grant(&self, failed_open: bool) {

@@ -79,6 +79,7 @@ pub use self::response::{
 pub use self::state::quorum::{CommitQuorum, SyncDemand};
 pub use self::state::version_gate::{PromiseError, VersionGate};
 pub use self::status::{ClusterFields, node_status};
+pub use self::telemetry::load::LoadMeter;
 #[cfg(any(test, feature = "test-util"))]
 pub use self::telemetry::metrics::DegradedCounts;
 pub use self::telemetry::metrics::{CommitLatencies, DegradedReason, PolicyMetrics};

@@ -136,6 +136,11 @@ pub trait GrantTracker: Send + Sync {
         None
     }
 
+    /// Whether the node is shedding load, which explains why a commit or a response is late.
+    fn is_overloaded(&self) -> bool {
+        false
+    }
+
     /// Counts a decision that was replaced: with a degraded grant if `failed_open`, and otherwise
     /// with an error.
     fn record_replaced_grant(&self, failed_open: bool);
@@ -274,9 +279,10 @@ impl PendingDecision {
         };
         // If the policy fails open, even a denial becomes a degraded grant once its commit is in
         // doubt or has failed. A commit that is merely slow must not do that, or a burst would lift
-        // the limit.
-        let is_slow_denial = status == CommitStatus::Pending && !decision.allowed;
-        let fails_open = barrier.fails_open && !is_slow_denial;
+        // the limit. During an overload, it is no outage for a grant either.
+        let is_merely_slow =
+            status == CommitStatus::Pending && (!decision.allowed || tracker.is_overloaded());
+        let fails_open = barrier.fails_open && !is_merely_slow;
         tracker.record_replaced_grant(fails_open);
         self.decision = if fails_open {
             Ok(WireDecision {

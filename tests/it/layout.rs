@@ -8,7 +8,7 @@ use std::process::Command;
 use regex::Regex;
 
 /// Code that must be deterministic, so that the simulator and property tests can drive it.
-const SANS_IO: [&str; 10] = [
+const SANS_IO: [&str; 12] = [
     "src/algorithm",
     "src/cluster/consensus",
     "src/cluster/controller/health/fitness",
@@ -19,6 +19,8 @@ const SANS_IO: [&str; 10] = [
     "src/core/routing",
     "src/engine/table",
     "src/core/types",
+    "src/server/admission/hot_keys.rs",
+    "src/server/admission/shedder.rs",
 ];
 
 /// Sources of I/O, time, randomness and unspecified iteration order.

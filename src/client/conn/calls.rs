@@ -268,6 +268,17 @@ impl CallSlab {
         waiting.map(|call| call.deadline).min()
     }
 
+    /// Fails the calls whose deadline has passed because they have queued behind others. Unlike a
+    /// timeout, that never fails open, so a flood cannot switch a limit off.
+    pub(super) fn shed_overdue(&mut self, now: Duration, wakers: &mut Vec<Waker>) {
+        self.fail_where(wakers, |call| {
+            (call.deadline <= now).then(|| match call.stage {
+                CallStage::Sent => CallFailure::Refused(WireError::ResponseLost),
+                _ => CallFailure::NoConnection(Error::Overloaded),
+            })
+        });
+    }
+
     /// Fails every request that has not been sent yet.
     pub(super) fn fail_queued(&mut self, failure: &CallFailure, wakers: &mut Vec<Waker>) {
         self.fail_where(wakers, |call| {

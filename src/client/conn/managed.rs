@@ -117,6 +117,11 @@ impl ManagedConnection {
         self.multiplexer.health()
     }
 
+    /// Returns when the node last responded to a request on the current stream.
+    pub(crate) fn last_response(&self) -> Option<Duration> {
+        self.multiplexer.last_response()
+    }
+
     /// Returns the node's distance, if the connection is up and has been measured.
     pub(crate) fn distance(&self) -> Option<Distance> {
         self.distance.load().filter(|_| self.health() == Health::Up)

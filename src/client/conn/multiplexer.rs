@@ -35,6 +35,9 @@ const MAX_WRITE_BYTES: usize = 64 * 1024;
 /// time out this much late.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(2);
 
+/// A busy node answers something more often than this.
+const MAX_BUSY_SILENCE: Duration = Duration::from_secs(1);
+
 /// How many requests in a row must time out before new calls stop waiting for a silent node.
 const TIMEOUTS_TO_OPEN_BREAKER: u8 = 3;
 
@@ -388,6 +391,11 @@ impl Multiplexer {
         self.state.lock().has_responded
     }
 
+    pub(super) fn last_response(&self) -> Option<Duration> {
+        let state = self.state.lock();
+        state.has_responded.then_some(state.last_heard)
+    }
+
     /// Records a failed connection attempt. Requests are rejected until the next success.
     pub(super) fn set_down(&self, error: ConnectError) {
         let error = Arc::new(error);
@@ -467,6 +475,9 @@ impl Multiplexer {
     fn expire(&self, now: Duration) -> Option<Duration> {
         let mut next_scan = None;
         self.update(|state, wakers| {
+            if state.is_backlogged(now) {
+                state.calls.shed_overdue(now, wakers);
+            }
             let next_deadline = state.calls.expire(now, wakers);
             let next_expiry = state.in_flight.expire(now);
             state.purge_queue();
@@ -507,6 +518,14 @@ impl MultiplexerState {
         self.queue.next_frame_checks().is_some_and(|checks| {
             self.in_flight.is_empty() || self.in_flight.checks() + checks <= max_in_flight
         })
+    }
+
+    /// Returns whether calls are waiting for room at a node that is answering others.
+    fn is_backlogged(&self, now: Duration) -> bool {
+        let is_answering = self.link.health() == Health::Up
+            && self.has_responded
+            && now.saturating_sub(self.last_heard) < MAX_BUSY_SILENCE;
+        is_answering && self.queue.next_frame_checks().is_some() && !self.can_send()
     }
 
     fn should_flush(&self) -> bool {
@@ -656,6 +675,35 @@ mod tests {
     fn is_writable(mux: &Multiplexer, policy: FlushPolicy) -> bool {
         let cx = Context::from_waker(Waker::noop());
         mux.poll_writable(policy, &cx).is_ready()
+    }
+
+    #[test]
+    fn calls_that_run_out_of_time_in_a_backlog_fail_open_only_if_the_node_is_silent() {
+        for is_answering in [false, true] {
+            let mux = multiplexer(2);
+            mux.set_connected(NodeId(1), 1);
+            let sent = enqueue(&mux, CHECK);
+            mux.take_frames(NOW, false, &mut Vec::new());
+            let queued = enqueue(&mux, CHECK);
+            if is_answering {
+                let other = Response {
+                    id: u64::MAX,
+                    body: ResponseBody::Done,
+                };
+                mux.deliver(NOW, &mut vec![other], &mut Vec::new());
+            }
+
+            mux.expire(DEADLINE);
+            for call in [sent, queued] {
+                let error = call
+                    .now_or_never()
+                    .unwrap()
+                    .unwrap_err()
+                    .into_error(DEADLINE);
+                let fails_open = crate::OnUnavailable::Allow.apply(error).is_ok();
+                assert_eq!(fails_open, !is_answering);
+            }
+        }
     }
 
     #[test]

@@ -90,6 +90,10 @@ pub(super) const fn remedy(reason: FailureReason) -> &'static str {
         FailureReason::NewKeyRefused => {
             "Raise the policy's `max_keys`, unless a disk is short of space."
         }
+        FailureReason::Overloaded => {
+            "Run `ratelimitctl debug hot` to see whether a few keys cause the load. If none do, give \
+             the nodes more CPU time. See src/docs/runbooks/overload.md."
+        }
         _ => "If this goes on, see src/docs/runbooks/failing-checks.md.",
     }
 }

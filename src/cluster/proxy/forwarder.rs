@@ -224,6 +224,20 @@ impl Forwarder {
         !self.is_unresponsive(owner) && self.connection_to(owner).is_some_and(|it| it.seems_up())
     }
 
+    /// Whether `owner` has responded to any request of this thread within the last `span`.
+    pub(super) fn has_responded_within(&self, owner: NodeId, span: Duration) -> bool {
+        self.connection_to(owner)
+            .is_some_and(|it| it.has_responded_within(span))
+    }
+
+    /// Resolves when the full queue to `owner` may have room.
+    pub(super) async fn wait_for_room(&self, owner: NodeId) {
+        match self.connection_to(owner) {
+            Some(connection) => connection.wait_for_room().await,
+            None => std::future::pending().await,
+        }
+    }
+
     /// Closes the connections that were not used since the last call, except to `neighbours`.
     pub(crate) fn close_idle_connections(&self, neighbours: &BTreeSet<NodeId>) {
         self.peers.close_idle(neighbours);

@@ -43,6 +43,7 @@ pub use self::forwarder::{Forwarder, ProxyOptions};
 use self::local::LocalExecutor;
 pub use self::local::LocalLimiter;
 pub(crate) use self::peers::{peer_setup, relay_setup};
+pub use self::retry::OVERLOADED;
 use self::retry::RetryLoop;
 use self::waiter::Waiter;
 

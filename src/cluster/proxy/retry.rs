@@ -5,8 +5,9 @@
 //! | slot not served, `NotOwner`, `Unavailable`, not sent | no | retry |
 //! | connection lost, no response, `ResponseLost` | maybe | retry, unless it is [at most once] |
 //! | no quorum, unless it is the first attempt | no | retry |
-//! | a full queue here or at the owner | no | retry briefly, then `Overloaded` |
-//! | any other response | | pass it on |
+//! | the queue to the owner is full | no | wait briefly for room, then `Overloaded` |
+//! | a queue at the owner is full | no | retry briefly, then `Overloaded` |
+//! | any other response, such as the refusal of an owner that sheds load | | pass it on |
 //!
 //! A retry starts as soon as a slot moves, or else after a backoff. The loop gives up early only if
 //! waiting cannot help: this node is removed, the slot is [unavailable], or its owner is
@@ -22,9 +23,11 @@
 //! [will not be replaced]: Forwarder::can_fail_over
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::select;
 use ratelimit_client::internal::{ForwardError, ForwardPermit, deadline_slack};
 use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::{Outage, WireError};
@@ -50,10 +53,8 @@ const MAX_BACKOFF: Duration = Duration::from_millis(400);
 /// With less time left, a retry could be counted but its response would come too late.
 const MIN_RETRY_TIME: Duration = Duration::from_millis(2);
 
-/// The longest pause before a request tries a full queue again.
-const MAX_QUEUE_BACKOFF: Duration = Duration::from_millis(20);
-
-const OVERLOADED: WireError = WireError::Overloaded { retry_ms: 20 };
+/// The error for a request that finds a queue full. The retry delay spans a few commits or fsyncs.
+pub const OVERLOADED: WireError = WireError::Overloaded { retry_ms: 20 };
 
 /// Where the next attempt goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,13 +119,16 @@ enum Outcome<T> {
     InDoubt,
     /// Not executed, and a retry cannot succeed in time.
     Hopeless,
-    /// Not executed, because a queue is full. `on_failure` does not apply: it is no outage.
+    /// Not executed, because a queue of this node is full. That is no outage, so `on_failure` does not
+    /// apply.
     Overloaded,
+    /// The same for a queue of the owner.
+    OwnerOverloaded,
 }
 
 impl<T> Outcome<T> {
     const fn is_overloaded(&self) -> bool {
-        matches!(self, Self::Overloaded)
+        matches!(self, Self::Overloaded | Self::OwnerOverloaded)
     }
 
     /// Turns a failure that may be temporary into a reason to retry.
@@ -132,7 +136,12 @@ impl<T> Outcome<T> {
         match self {
             Self::Hopeless
             | Self::Overloaded
-            | Self::Final(Err(WireError::CountsUnavailable { .. })) => Self::NotExecuted,
+            | Self::OwnerOverloaded
+            | Self::Final(Err(
+                WireError::CountsUnavailable { .. }
+                | WireError::Overloaded { .. }
+                | WireError::KeyOverloaded { .. },
+            )) => Self::NotExecuted,
             Self::Final(Err(WireError::StorageFailed)) => Self::InDoubt,
             other => other,
         }
@@ -153,6 +162,8 @@ struct Job<R> {
     queue_deadline: Option<MonoTime>,
     /// An owner has reported that it has no quorum, or cannot use the slot.
     has_met_outage: bool,
+    /// When the first attempt began that may have been executed, but has brought no result.
+    unanswered_since: Option<MonoTime>,
     /// The checks that the caller has outstanding.
     load: usize,
     backoff: Backoff,
@@ -168,6 +179,7 @@ impl<R: Request> Job<R> {
             deadline,
             queue_deadline: None,
             has_met_outage: false,
+            unanswered_since: None,
             load,
             backoff: Backoff::up_to(MAX_BACKOFF),
         }
@@ -378,6 +390,7 @@ impl RetryLoop {
 
             // Held from the first failure until the next attempt.
             let mut permit = None;
+            let started = clock::mono_now();
             let outcomes = match destination {
                 Destination::Remote(owner) => self.forward(&job, owner, &mut permit).await,
                 Destination::Local => self.execute_locally(&job).await,
@@ -385,6 +398,10 @@ impl RetryLoop {
                 Destination::Nowhere => job.all(|| Outcome::Hopeless),
             };
             job.zone_relay = None;
+            if outcomes.iter().any(|it| matches!(it, Outcome::InDoubt)) {
+                job.unanswered_since.get_or_insert(started);
+            }
+            let is_queue_full = matches!(outcomes[0], Outcome::Overloaded);
             let is_overloaded = outcomes.iter().any(Outcome::is_overloaded);
             if let Some(results) = self.conclude(&mut job, outcomes) {
                 return results;
@@ -398,14 +415,10 @@ impl RetryLoop {
                 return self.shed(&job).into();
             };
 
-            let mut pause = job
-                .backoff
-                .next_jittered_delay(rand::random())
-                .min(job.remaining());
-            if is_overloaded {
-                pause = pause.min(MAX_QUEUE_BACKOFF).min(job.queue_time_left());
+            match owner.filter(|_| is_queue_full) {
+                Some(owner) => self.wait_for_room(&mut job, owner).await,
+                None => self.back_off(&mut job, destination, is_overloaded).await,
             }
-            drop(tokio::time::timeout(pause, self.moved(&job.parts, destination)).await);
 
             if job.remaining() < MIN_RETRY_TIME {
                 if is_overloaded {
@@ -414,6 +427,31 @@ impl RetryLoop {
                 return self.time_out(&job, destination).into();
             }
         }
+    }
+
+    /// Waits until the queue to `owner` may have room, a slot moves, or `job` can wait no longer.
+    async fn wait_for_room<R: Request>(&self, job: &mut Job<R>, owner: NodeId) {
+        let time_left = job.queue_time_left();
+        let moved = pin!(self.moved(&job.parts, Destination::Remote(owner)));
+        let room = pin!(self.forwarder.wait_for_room(owner));
+        drop(tokio::time::timeout(time_left, select(moved, room)).await);
+    }
+
+    /// Waits for the next backoff, or until a slot moves away from `destination`.
+    async fn back_off<R: Request>(
+        &self,
+        job: &mut Job<R>,
+        destination: Destination,
+        is_overloaded: bool,
+    ) {
+        let time_left = if is_overloaded {
+            job.queue_time_left()
+        } else {
+            job.remaining()
+        };
+        let pause = job.backoff.next_jittered_delay(rand::random());
+        let moved = self.moved(&job.parts, destination);
+        drop(tokio::time::timeout(pause.min(time_left), moved).await);
     }
 
     /// Takes `waiter` to one owner after another, until one of them decides it.
@@ -555,14 +593,17 @@ impl RetryLoop {
                 Outcome::Final(Err(
                     WireError::CountsUnavailable { .. } | WireError::UnknownReservation,
                 )) if part.in_doubt => failed.push(position),
+                Outcome::Final(Err(
+                    WireError::Overloaded { .. } | WireError::KeyOverloaded { .. },
+                )) if part.in_doubt => shed.push(position),
                 Outcome::Final(result) => results.push((part.index, result)),
                 Outcome::NotExecuted => retry.push(position),
                 Outcome::Unavailable => {
                     job.has_met_outage = true;
                     retry.push(position);
                 }
-                Outcome::Overloaded if may_queue => retry.push(position),
-                Outcome::Overloaded => shed.push(position),
+                Outcome::Overloaded | Outcome::OwnerOverloaded if may_queue => retry.push(position),
+                Outcome::Overloaded | Outcome::OwnerOverloaded => shed.push(position),
                 Outcome::Hopeless => failed.push(position),
                 Outcome::InDoubt => {
                     let side_effect = job.request.side_effect();
@@ -587,7 +628,7 @@ impl RetryLoop {
         })
     }
 
-    /// Fails a job that has found no room in a queue.
+    /// Fails a job because a node is too busy for it.
     fn shed<R: Request>(&self, job: &Job<R>) -> Vec<(usize, Result<R::Response, WireError>)> {
         self.local.limiter().record_overload();
         let result = |part: &Part| (part.index, Err(part.error(OVERLOADED)));
@@ -600,7 +641,6 @@ impl RetryLoop {
         job: &Job<R>,
         destination: Destination,
     ) -> Vec<(usize, Result<R::Response, WireError>)> {
-        let mut results = self.give_up(job);
         let seems_up = match destination {
             Destination::Remote(owner) => self.forwarder.seems_up(owner),
             Destination::Local => true,
@@ -609,9 +649,13 @@ impl RetryLoop {
         if !seems_up || job.has_met_outage {
             self.forwarder
                 .record_timeout(destination.remote(), job.parts.len());
-            return results;
+            return self.give_up(job);
+        }
+        if self.is_busy(job, destination) {
+            return self.shed(job);
         }
 
+        let mut results = self.give_up(job);
         for (_, result) in &mut results {
             if let Err(WireError::CountsUnavailable { cause, .. }) = result {
                 // A caller may fail open on `DeadlineExceeded`, whatever the policy says.
@@ -623,6 +667,19 @@ impl RetryLoop {
             }
         }
         results
+    }
+
+    /// Whether load explains why `job` has no result, so that `on_failure` must not apply.
+    ///
+    /// A busy owner goes on answering other requests. One that has died just after it got this one
+    /// has been silent for most of the wait.
+    fn is_busy<R: Request>(&self, job: &Job<R>, destination: Destination) -> bool {
+        let is_answering_others = |(owner, since): (NodeId, MonoTime)| {
+            let waited = clock::mono_now().since(since);
+            self.forwarder.has_responded_within(owner, waited / 2)
+        };
+        let unanswered = destination.remote().zip(job.unanswered_since);
+        self.local.limiter().is_overloaded() || unanswered.is_some_and(is_answering_others)
     }
 
     fn give_up<R: Request>(&self, job: &Job<R>) -> Vec<(usize, Result<R::Response, WireError>)> {
@@ -747,7 +804,12 @@ impl RetryLoop {
                 Err(WireError::Unavailable) => Outcome::Unavailable,
                 Err(WireError::DeadlineExceeded) => Outcome::NotExecuted,
                 Err(WireError::ResponseLost) => Outcome::InDoubt,
-                Err(WireError::Overloaded { .. }) => Outcome::Overloaded,
+                // An owner that sheds load asks for longer than any request waits for room.
+                Err(WireError::Overloaded { retry_ms })
+                    if Duration::from_millis(retry_ms.into()) <= max_queue_wait(Duration::MAX) =>
+                {
+                    Outcome::OwnerOverloaded
+                }
                 result => Outcome::Final(result),
             })
             .collect()

@@ -183,6 +183,7 @@ impl Error {
                 | WireError::InvalidInlineLimit { .. }
                 | WireError::TooManyReservations { .. }
                 | WireError::NewKeyRefused { .. }
+                | WireError::KeyOverloaded { .. }
                 | WireError::QueueFull { .. }
                 | WireError::PoliciesChanged { .. }
                 | WireError::CatalogUnavailable { .. }

@@ -186,6 +186,17 @@ pub enum WireError {
          log, and please report this bug"
     )]
     Internal,
+    /// The node is shedding load, and this key has a large share of that load. It never fails open,
+    /// because an end user could otherwise switch off their own limit by flooding it.
+    #[error(
+        "the node is overloaded, and this key has a large share of its load; send fewer checks for \
+         the key, and try again in {}",
+        HumanDuration::from_ms(u64::from(*retry_ms))
+    )]
+    KeyOverloaded {
+        /// How long to wait before retrying.
+        retry_ms: u32,
+    },
     /// A newer node has sent an error that this release does not know. The request may have been
     /// counted. It never fails open, because the error may be one that must not.
     #[error(
@@ -277,7 +288,7 @@ impl WireError {
     pub const fn retry_after_ms(&self) -> Option<u64> {
         if let Self::CountsUnavailable { retry_ms, .. } = self {
             Some(*retry_ms)
-        } else if let Self::Overloaded { retry_ms } = self {
+        } else if let Self::Overloaded { retry_ms } | Self::KeyOverloaded { retry_ms } = self {
             Some(*retry_ms as u64)
         } else {
             None

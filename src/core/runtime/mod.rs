@@ -13,7 +13,9 @@ mod thread;
 pub use self::clock::lease_clock;
 pub use self::containment::fail_point;
 pub use self::fail_point::FailPoint;
-pub use self::thread::{Thread, block_on, join_thread, parallelism, spawn_blocking};
+pub use self::thread::{
+    Thread, block_on, join_thread, parallelism, spawn_blocking, spawn_low_priority,
+};
 
 /// What `--version` prints after the program's name. `tools/release` looks for the suffix.
 pub const BUILD_VERSION: &str = if cfg!(feature = "test-util") {

@@ -75,6 +75,13 @@ pub struct FanoutEvent {
     pub peers: usize,
 }
 
+/// A worker has admitted and refused this many checks, for [`observe`].
+#[derive(Debug)]
+pub struct AdmissionEvent {
+    pub admitted: usize,
+    pub refused: usize,
+}
+
 /// A step in the transfer of one slot, for [`observe`].
 #[derive(Debug, Clone, Copy)]
 pub enum TransferEvent {

@@ -1,20 +1,31 @@
 //! Threads that each run a single-threaded tokio runtime.
 
+use std::cell::RefCell;
 use std::convert::Infallible;
 use std::io;
+use std::rc::Rc;
 use std::sync::mpsc::sync_channel;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
-use tokio::task::LocalSet;
+use tokio::task::{JoinSet, LocalSet};
 
 use super::simulation;
 
 /// How long an exiting thread waits for its blocking tasks. Disk reads finish sooner, but a DNS
 /// lookup may take many seconds.
 const BLOCKING_TASK_GRACE: Duration = Duration::from_millis(500);
+
+/// How many ordinary tasks may run before those of [low priority](spawn_low_priority) get a turn, in
+/// which tokio runs up to 61.
+const TASKS_PER_TURN: u32 = 256;
+
+thread_local! {
+    /// The tasks that run beside the main future of a [`Thread`].
+    static LOCAL_TASKS: RefCell<Option<Rc<LocalSet>>> = const { RefCell::new(None) };
+}
 
 /// A named thread with its own runtime. Dropping the handle blocks until the thread has exited.
 #[derive(Debug)]
@@ -51,7 +62,7 @@ impl Thread {
         let run = move || match new_runtime() {
             Ok(runtime) => {
                 started.send(Ok(runtime.handle().clone())).ok();
-                LocalSet::new().block_on(&runtime, main());
+                run_with_local_tasks(&runtime, main());
                 runtime.shutdown_timeout(BLOCKING_TASK_GRACE);
             }
             Err(error) => drop(started.send(Err(error))),
@@ -86,6 +97,34 @@ impl Drop for Thread {
     fn drop(&mut self) {
         join_thread(self.join_handle.take());
     }
+}
+
+fn run_with_local_tasks(runtime: &Runtime, main: impl Future<Output = ()>) {
+    let tasks = Rc::new(LocalSet::new());
+    LOCAL_TASKS.set(Some(Rc::clone(&tasks)));
+    tasks.block_on(runtime, main);
+
+    // The destructors of unfinished tasks may need the runtime.
+    let _guard = runtime.enter();
+    LOCAL_TASKS.set(None);
+    drop(tasks);
+}
+
+/// Spawns a task that serves a client, and so must not hold up the node's other work.
+///
+/// tokio has no priorities, and its queue is first in, first out. Behind 10,000 ready connections, a
+/// replica's acknowledgement or a ping would wait for half a second at each of its steps. But a
+/// [`LocalSet`] has a queue of its own, which gets a turn only between the ordinary tasks.
+///
+/// Outside a [`Thread`], and in the simulator, this spawns an ordinary task.
+pub fn spawn_low_priority<T: Send + 'static>(
+    tasks: &mut JoinSet<T>,
+    task: impl Future<Output = T> + Send + 'static,
+) {
+    match LOCAL_TASKS.with_borrow(Option::clone) {
+        Some(local_tasks) => tasks.spawn_local_on(task, &local_tasks),
+        None => tasks.spawn(task),
+    };
 }
 
 /// Joins `thread`, if there is one, and logs if it panicked.
@@ -138,5 +177,34 @@ pub fn parallelism() -> usize {
 }
 
 fn new_runtime() -> io::Result<Runtime> {
-    Builder::new_current_thread().enable_all().build()
+    Builder::new_current_thread()
+        .enable_all()
+        .event_interval(TASKS_PER_TURN)
+        .build()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn an_ordinary_task_overtakes_a_backlog_of_low_priority() {
+        let (report, reported) = sync_channel(1);
+        let main = async move || {
+            let finished = Arc::new(AtomicUsize::new(0));
+            let mut backlog = JoinSet::new();
+            for _ in 0..10_000 {
+                let finished = Arc::clone(&finished);
+                let task = async move { finished.fetch_add(1, Ordering::Relaxed) };
+                spawn_low_priority(&mut backlog, task);
+            }
+            let finished_before = tokio::spawn(async move { finished.load(Ordering::Relaxed) });
+            report.send(finished_before.await.unwrap()).unwrap();
+        };
+        let _thread = Thread::spawn("test", main).unwrap();
+        assert!(reported.recv().unwrap() < 100);
+    }
 }

@@ -64,8 +64,13 @@ impl Resolver {
     }
 
     pub fn slot_of(&self, key: &str) -> Slot {
+        self.hash_of(key).slot()
+    }
+
+    /// The same for all keys that share their counts, such as the addresses of an IPv6 network.
+    pub fn hash_of(&self, key: &str) -> KeyHash {
         let key = self.ipv6_prefix().group(key);
-        self.policies.hasher().key(&key).slot()
+        self.policies.hasher().key(&key)
     }
 
     pub fn slot_of_target(&self, target: &PolicyKey<'_>) -> Slot {

@@ -113,7 +113,12 @@ impl EngineCounters {
 
     /// Counts a request that was rejected because a limit of the node was reached.
     pub fn record_overload(&self) {
-        self.overloaded.fetch_add(1, Ordering::Relaxed);
+        self.record_overloads(1);
+    }
+
+    /// Counts checks that were shed.
+    pub fn record_overloads(&self, checks: usize) {
+        self.overloaded.fetch_add(checks as u64, Ordering::Relaxed);
     }
 
     pub fn degraded(&self) -> u64 {

@@ -32,6 +32,8 @@ var (
 	//     the policy.
 	//   - "new-key-refused", "queue-full", "too-many-reservations": the nodes have
 	//     no room at the moment. See IsTemporary.
+	//   - "key-overloaded": the nodes are overloaded, and this key has a large share
+	//     of their load. It is temporary too.
 	ErrInvalidRequest = errors.New("invalid request")
 
 	// ErrUnauthorized means that a token or a certificate was missing or rejected,

@@ -180,10 +180,11 @@ func IsCallerError(err error) bool {
 }
 
 // IsTemporary reports whether the call that returned err may succeed if you repeat it later. That
-// is true during an outage, and when the nodes have no room for a new key, another waiting call or
-// another reservation. A server should answer such an error with 503.
+// is true during an outage, and when the nodes have no room for a new key, another waiting call,
+// another reservation, or more checks of a key that floods them. A server should answer such an
+// error with 503.
 func IsTemporary(err error) bool {
-	isFull := hasCode(err, "new-key-refused", "queue-full", "too-many-reservations")
+	isFull := hasCode(err, "new-key-refused", "queue-full", "too-many-reservations", "key-overloaded")
 	return isFull || errors.Is(err, ErrUnavailable)
 }
 

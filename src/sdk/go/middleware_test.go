@@ -285,7 +285,7 @@ func TestRequestWithoutAKeyIsToldToSendOne(t *testing.T) {
 }
 
 func TestLackOfRoomGets503(t *testing.T) {
-	for _, code := range []string{"new-key-refused", "too-many-reservations"} {
+	for _, code := range []string{"new-key-refused", "too-many-reservations", "key-overloaded"} {
 		app := serve(t, ratelimit.Middleware{Client: fullLimiter(code), Checks: perUser})
 		response := get(t, app, "alice")
 		equal(t, "status for "+code, response.StatusCode, http.StatusServiceUnavailable)

@@ -4,24 +4,27 @@
 //!
 //! [`per_host`] shares these limits fairly between hosts, and [`preauth`] bounds the connections
 //! that have not shown a token yet.
+//!
+//! These limits are ceilings, which bound memory. A node that is short of CPU refuses checks long
+//! before it reaches them: the [`shedder`] decides how many, and [`hot_keys`] which ones are refused first.
 
+pub(crate) mod hot_keys;
 pub(crate) mod per_host;
 pub(crate) mod preauth;
+pub(crate) mod shedder;
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+pub(crate) use ratelimit_cluster::proxy::OVERLOADED;
 use ratelimit_core::protocol::client::MAX_BATCH_SIZE;
-use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::has_room;
+use tokio::sync::Notify;
 
 use self::per_host::{ConnectionLimiter, ConnectionPermit, PerHostQuota, QuotaPermit};
 use self::preauth::PreAuthLimiter;
-
-/// The error for a request that exceeds a limit. The retry delay spans a few commits or fsyncs.
-pub(crate) const OVERLOADED: WireError = WireError::Overloaded { retry_ms: 20 };
 
 const DEFAULT_MAX_IN_FLIGHT: usize = 8192;
 const _: () = assert!(MAX_BATCH_SIZE <= DEFAULT_MAX_IN_FLIGHT);
@@ -29,6 +32,8 @@ const _: () = assert!(MAX_BATCH_SIZE <= DEFAULT_MAX_IN_FLIGHT);
 /// The server's limits and timeouts. All but `max_in_flight` apply to the node as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ServerLimits {
+    /// The worker threads, each of which sheds load by itself.
+    pub(crate) workers: usize,
     /// Client connections over QUIC. An idle one costs about 50 KiB, or 25 KiB over TCP, so the
     /// default of 20,000 of each needs at most 1.5 GB.
     pub(crate) max_connections: usize,
@@ -64,6 +69,7 @@ pub(crate) struct ServerLimits {
 impl Default for ServerLimits {
     fn default() -> Self {
         Self {
+            workers: 1,
             max_connections: 20_000,
             max_tcp_connections: 20_000,
             max_cluster_connections: 65_536,
@@ -222,6 +228,22 @@ impl Admission {
             .then(|| self.waiting.add(checks))
     }
 
+    /// Resolves once `admits` accepts a caller with `load` checks. Cancel safe.
+    ///
+    /// Each release wakes one request, so waiting costs nothing while the node stays full.
+    pub(crate) async fn wait_until(&self, admits: fn(&Self, usize) -> bool, load: usize) {
+        while !admits(self, load) {
+            tokio::select! {
+                biased;
+                () = self.in_flight.0.released.notified() => {}
+                () = self.deferred.0.released.notified() => {}
+                () = self.buffered_decisions.0.released.notified() => {}
+            }
+        }
+        // The release may have made room for the next request too.
+        self.in_flight.0.released.notify_one();
+    }
+
     /// Counts checks that wait for a commit. This may exceed the limit, since they are already
     /// decided.
     pub(crate) fn track_in_flight(&self, checks: usize) -> Permit {
@@ -256,20 +278,26 @@ impl Admission {
 
 /// The sum of all live [`Permit`]s for one resource.
 #[derive(Debug, Default)]
-struct Gauge(Arc<AtomicUsize>);
+struct Gauge(Arc<Usage>);
+
+#[derive(Debug, Default)]
+struct Usage {
+    total: AtomicUsize,
+    released: Notify,
+}
 
 impl Gauge {
     fn get(&self) -> usize {
-        self.0.load(Ordering::Relaxed)
+        self.0.total.load(Ordering::Relaxed)
     }
 
     fn add(&self, amount: usize) -> Permit {
-        self.0.fetch_add(amount, Ordering::Relaxed);
+        self.0.total.fetch_add(amount, Ordering::Relaxed);
         self.permit(amount)
     }
 
     fn try_add(&self, amount: usize, max: usize) -> Option<Permit> {
-        let total = self.0.fetch_add(amount, Ordering::Relaxed) + amount;
+        let total = self.0.total.fetch_add(amount, Ordering::Relaxed) + amount;
         // Created first, so that dropping it undoes the addition.
         let permit = self.permit(amount);
         (total <= max).then_some(permit)
@@ -277,7 +305,7 @@ impl Gauge {
 
     fn permit(&self, amount: usize) -> Permit {
         Permit {
-            total: Arc::clone(&self.0),
+            usage: Arc::clone(&self.0),
             amount,
         }
     }
@@ -286,7 +314,7 @@ impl Gauge {
 /// An amount of a node-wide resource, released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
-    total: Arc<AtomicUsize>,
+    usage: Arc<Usage>,
     amount: usize,
 }
 
@@ -295,12 +323,13 @@ impl Permit {
     pub(crate) fn release(&mut self, amount: usize) {
         let amount = amount.min(self.amount);
         self.amount -= amount;
-        self.total.fetch_sub(amount, Ordering::Relaxed);
+        self.usage.total.fetch_sub(amount, Ordering::Relaxed);
+        self.usage.released.notify_one();
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.total.fetch_sub(self.amount, Ordering::Relaxed);
+        self.release(self.amount);
     }
 }

@@ -238,9 +238,13 @@ impl ActivityRecorder {
         let mut ended = 0;
         let mut counted = 0;
         for (policies, outcomes) in requests {
+            let mut outcomes = outcomes.into_iter().peekable();
+            // Quick refusals would hide how long the admitted requests take.
+            if outcomes.peek() != Some(&CallerOutcome::Failed(FailureReason::Overloaded)) {
+                ended += 1;
+                counted += u64::from(!policies.is_empty());
+            }
             recent.record(policies, outcomes);
-            ended += 1;
-            counted += u64::from(!policies.is_empty());
         }
         if let Some(latency) = latency {
             stripe.latencies[frontend as usize].record_many(ended, latency);

@@ -98,6 +98,12 @@ pub(crate) struct NodeMetrics {
 #[derive(Debug)]
 pub(crate) struct Guarded<T>(Arc<T>);
 
+impl<T> Clone for Guarded<T> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
 impl<T> Guarded<T> {
     pub(crate) const fn new(state: Arc<T>) -> Self {
         Self(state)

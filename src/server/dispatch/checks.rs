@@ -16,7 +16,9 @@ use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::types::{Backoff, MonoTime};
 use ratelimit_engine::{CheckMode, CheckResult, CommitBarrier, PendingDecision};
 
-use super::{Dispatcher, poll_once};
+use super::backend::Backend;
+use super::shedding::Refusal;
+use super::{Dispatcher, blame_hot_key, poll_once};
 use crate::admission::{Admission, Permit};
 
 /// How long a check on a stream waits for others of its batch or request once it is ready. They may
@@ -61,8 +63,8 @@ pub(crate) struct PartialResults {
 }
 
 impl CheckBatch {
-    /// Decides or defers `checks`, which have been authorized and admitted. `terms` describes the
-    /// check at an index.
+    /// Decides, defers or sheds `checks`, which have been authorized and admitted. `terms` describes
+    /// the check at an index.
     pub(crate) fn start(
         dispatcher: &Dispatcher,
         checks: &[CheckRequest<'_>],
@@ -70,9 +72,13 @@ impl CheckBatch {
         terms: impl Fn(usize) -> CheckTerms,
     ) -> Self {
         let mut decisions = Vec::with_capacity(checks.len());
-        let late = dispatcher
-            .backend()
-            .decide_locally(checks, mode, &mut decisions);
+        let refusals = dispatcher.shed(checks, &terms);
+        let backend = dispatcher.backend();
+        let late = if refusals.is_empty() {
+            backend.decide_locally(checks, mode, &mut decisions)
+        } else {
+            decide_except(backend, checks, mode, refusals, &mut decisions)
+        };
         assert_eq!(decisions.len(), checks.len(), "one decision per check");
         if late.is_empty() {
             let tasks = Vec::new();
@@ -225,6 +231,34 @@ impl CheckBatch {
     }
 }
 
+/// Like [`Backend::decide_locally`], but the checks in `refusals` get their errors instead.
+#[cold]
+fn decide_except(
+    backend: &dyn Backend,
+    checks: &[CheckRequest<'_>],
+    mode: CheckMode,
+    refusals: Vec<Refusal>,
+    decisions: &mut Vec<PendingDecision>,
+) -> Vec<usize> {
+    let is_refused = |index: &usize| refusals.binary_search_by_key(index, |it| it.0).is_ok();
+    let indices: Vec<usize> = (0..checks.len()).filter(|it| !is_refused(it)).collect();
+    decisions.resize(checks.len(), PendingDecision::PLACEHOLDER);
+    for (index, error) in refusals {
+        decisions[index] = PendingDecision::failed(error);
+    }
+    if indices.is_empty() {
+        return Vec::new();
+    }
+
+    let admitted: Vec<_> = indices.iter().map(|&it| checks[it].clone()).collect();
+    let mut decided = Vec::with_capacity(admitted.len());
+    let late = backend.decide_locally(&admitted, mode, &mut decided);
+    for (&index, decision) in indices.iter().zip(decided) {
+        decisions[index] = decision;
+    }
+    late.into_iter().map(|position| indices[position]).collect()
+}
+
 fn has_barrier(decisions: &[PendingDecision]) -> bool {
     decisions.iter().any(|pending| pending.barrier().is_some())
 }
@@ -238,44 +272,62 @@ fn defer(
 ) -> Vec<LateTask> {
     // These do nothing until they are polled.
     let tasks = dispatcher.backend().defer(checks, dispatcher.hop());
+    let entries: Vec<_> = std::iter::zip(indices, checks)
+        .map(|(index, check)| BatchEntry {
+            index,
+            is_hot: dispatcher.is_hot(check.request),
+        })
+        .collect();
     if dispatcher.admission().can_defer(checks.len()) {
-        return Deferral::new(dispatcher, indices).track(tasks);
+        return Deferral::new(dispatcher, entries).track(tasks);
     }
 
     let timeouts = checks.iter().map(|check| check.timeout);
     let timeout = timeouts.min().unwrap_or_default();
     let dispatcher = dispatcher.clone();
     let once_admitted = async move {
-        let admitted = dispatcher.admit(Admission::can_defer, indices.len(), timeout);
+        let admitted = dispatcher.admit(Admission::can_defer, entries.len(), timeout);
         match admitted.await {
             Ok(_) => DeferredResults {
                 results: Vec::new(),
-                remaining: Deferral::new(&dispatcher, indices).track(tasks),
+                remaining: Deferral::new(&dispatcher, entries).track(tasks),
             },
-            Err(error) => DeferredResults {
-                results: indices
-                    .iter()
-                    .map(|&index| (index, Err(error.clone())))
-                    .collect(),
-                remaining: Vec::new(),
-            },
+            Err(error) => {
+                let refusals = entries.iter().map(|it| it.restore(Err(error.clone())));
+                refusals.collect::<Vec<_>>().into()
+            }
         }
     };
     vec![Box::pin(once_admitted)]
 }
 
+/// What the backend does not know about a deferred check.
+#[derive(Debug, Clone, Copy)]
+struct BatchEntry {
+    /// Its index in the batch. The backend numbers the deferred checks from 0 instead.
+    index: usize,
+    is_hot: bool,
+}
+
+impl BatchEntry {
+    /// Returns the check's `result` as its batch needs it.
+    fn restore(self, result: CheckResult) -> (usize, CheckResult) {
+        let result = result.map_err(|error| blame_hot_key(error, self.is_hot));
+        (self.index, result)
+    }
+}
+
 /// The deferred checks of one batch.
 struct Deferral {
-    /// Their indices in the batch. The backend numbers them from 0 instead.
-    indices: Vec<usize>,
+    entries: Vec<BatchEntry>,
     /// Counts those that are still undecided.
     permit: Mutex<Permit>,
 }
 
 impl Deferral {
-    fn new(dispatcher: &Dispatcher, indices: Vec<usize>) -> Arc<Self> {
-        let permit = Mutex::new(dispatcher.admission().track_deferred(indices.len()));
-        Arc::new(Self { indices, permit })
+    fn new(dispatcher: &Dispatcher, entries: Vec<BatchEntry>) -> Arc<Self> {
+        let permit = Mutex::new(dispatcher.admission().track_deferred(entries.len()));
+        Arc::new(Self { entries, permit })
     }
 
     /// Makes the backend's `tasks` report batch indices, and release their share of the permit.
@@ -283,13 +335,13 @@ impl Deferral {
         let track_one = |task: BoxedTask<DeferredResults>| -> LateTask {
             let deferral = Arc::clone(self);
             Box::pin(async move {
-                let mut done = task.await;
+                let done = task.await;
                 deferral.permit.lock().release(done.results.len());
-                for (index, _) in &mut done.results {
-                    *index = deferral.indices[*index];
+                let restore = |(index, result): (usize, _)| deferral.entries[index].restore(result);
+                DeferredResults {
+                    results: done.results.into_iter().map(restore).collect(),
+                    remaining: deferral.track(done.remaining),
                 }
-                done.remaining = deferral.track(done.remaining);
-                done
             })
         };
         tasks.into_iter().map(track_one).collect()

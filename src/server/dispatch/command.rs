@@ -1,6 +1,7 @@
 //! Commands, which are all requests other than checks and peeks.
 
 use std::pin::pin;
+use std::slice;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -10,12 +11,12 @@ use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, Hop};
 use ratelimit_core::protocol::client::{
     PolicyRef, RequestBody, ResponseBody, WaitContext, WaitRequest,
 };
-use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::error::{QueueScope, WireError};
 use ratelimit_core::runtime::containment::Contained;
 use ratelimit_core::types::{MonoTime, Role};
 
-use super::Dispatcher;
 use super::activity::CallerOutcome;
+use super::{Dispatcher, blame_hot_key, new_check};
 use crate::admission::Admission;
 use crate::auth::Permission;
 
@@ -27,6 +28,9 @@ pub(crate) fn start_command(
     arrived: MonoTime,
     timeout: Duration,
 ) -> BoxedTask<ResponseBody> {
+    if let Err(error) = admit_new_check(dispatcher, command, timeout) {
+        return failed(error);
+    }
     if let Some((waiter, context)) = command.as_wait() {
         return start_waiter(dispatcher.clone(), waiter.clone(), context, timeout);
     }
@@ -34,6 +38,34 @@ pub(crate) fn start_command(
         return start_change(dispatcher, command, arrived, timeout);
     }
     execute(dispatcher.clone(), command, arrived, timeout)
+}
+
+/// Fails if `command` is a reservation, a lease or a waiter that the worker has no time for.
+fn admit_new_check(
+    dispatcher: &Dispatcher,
+    command: &RequestBody<'_>,
+    timeout: Duration,
+) -> Result<(), WireError> {
+    let is_waiter = command.as_wait().is_some();
+    // A waiter that another node has admitted may have been waiting for long.
+    let has_begun = is_waiter && dispatcher.hop() != Hop::Client;
+    let Some(check) = new_check(command).filter(|_| !has_begun) else {
+        return Ok(());
+    };
+    let offered = dispatcher.offer_call(slice::from_ref(check), timeout);
+    offered.map_err(|error| keep_waiter(command, error))
+}
+
+/// Turns the refusal of a hot key's waiter into `QueueFull`, if it has time left. Neither error fails
+/// open, but after that one a client keeps the waiter, and sends it again.
+pub(super) fn keep_waiter(command: &RequestBody<'_>, error: WireError) -> WireError {
+    match (command.as_wait(), error) {
+        (Some((waiter, _)), WireError::KeyOverloaded { .. }) if waiter.wait_ms > 0 => {
+            let scope = QueueScope::Key;
+            WireError::QueueFull { scope }
+        }
+        (_, error) => error,
+    }
 }
 
 /// Answers a command with an error if its `task` panics.
@@ -52,18 +84,20 @@ fn execute(
     timeout: Duration,
 ) -> BoxedTask<ResponseBody> {
     let policies = dispatcher.policies_to_count(command.claimed_check());
+    let is_hot = new_check(command).is_some_and(|check| dispatcher.is_hot(check));
     let pending = dispatcher
         .backend()
         .command(command, timeout, dispatcher.hop());
     Box::pin(async move {
         let is_long_poll = matches!(pending, CommandResponse::LongPoll(_));
         let call = dispatcher.start_call(policies);
-        let response = finish(&dispatcher, pending, timeout).await;
+        let response = match finish(&dispatcher, pending, timeout).await {
+            ResponseBody::Failed(error) => ResponseBody::Failed(blame_hot_key(error, is_hot)),
+            response => response,
+        };
 
-        match &response {
-            ResponseBody::Failed(error @ WireError::Overloaded { .. }) => call.reject(error),
-            _ if is_long_poll => {}
-            _ => call.finish([CallerOutcome::of_response(&response)], arrived),
+        if !is_long_poll {
+            call.finish([CallerOutcome::of_response(&response)], arrived);
         }
         response
     })

@@ -4,7 +4,8 @@
 //!
 //! 1. Its frontend [authorizes](crate::auth) it, and it is [admitted](crate::admission). The
 //!    dispatcher repeats the authorization only for what belongs in the audit log.
-//! 2. It is started: checks as a [`CheckBatch`], and anything else by [`start_command`].
+//! 2. It is started: checks as a [`CheckBatch`], and anything else by [`start_command`]. Both first
+//!    leave out what an overloaded worker [sheds](shedding).
 //! 3. Its result is held back until it is durable, and its outcome and latency are recorded. Only a
 //!    node that has forwarded it may get a [provisional] one before that.
 //!
@@ -19,7 +20,9 @@ pub(crate) mod backend;
 mod checks;
 mod command;
 mod provisional;
+mod shedding;
 
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -51,12 +54,10 @@ pub(crate) use self::checks::{
 };
 pub(crate) use self::command::{contain_command, start_command};
 pub(crate) use self::provisional::start_provisional;
+use self::shedding::{HOT_KEY, Refusal, SHED, Shedding};
 use super::admission::{Admission, OVERLOADED, ServerLimits};
 use super::auth::{AccessError, Caller, Permission};
 use super::shutdown::ShutdownSignal;
-
-/// How often a request that waits to be admitted looks for room.
-const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Applies admission control, calls the backend and records latencies. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -65,6 +66,8 @@ pub(crate) struct Dispatcher {
     frontend: Frontend,
     /// Set by [`for_caller`](Self::for_caller).
     origin: Option<Arc<Origin>>,
+    /// Set by [`without_shedding`](Self::without_shedding).
+    is_exempt_from_shedding: bool,
 }
 
 /// Where requests come from.
@@ -78,6 +81,7 @@ struct Origin {
 struct DispatcherInner {
     backend: Arc<dyn Backend>,
     admission: Admission,
+    shedding: Shedding,
     clock: fn() -> MonoTime,
     activity: ActivityRecorder,
     denial_hints: DenialHints,
@@ -94,6 +98,7 @@ impl Dispatcher {
         clock: fn() -> MonoTime,
     ) -> Self {
         let inner = Arc::new(DispatcherInner {
+            shedding: Shedding::new(backend.engine().clone(), limits.workers, clock),
             backend,
             admission: Admission::new(limits),
             clock,
@@ -106,6 +111,7 @@ impl Dispatcher {
             inner,
             frontend: Frontend::Quic,
             origin: None,
+            is_exempt_from_shedding: false,
         }
     }
 
@@ -124,6 +130,82 @@ impl Dispatcher {
             origin: Some(Arc::new(Origin { caller, hop })),
             ..self.clone()
         }
+    }
+
+    /// Returns a clone for the steps of calls that [`offer_call`](Self::offer_call) has admitted. It
+    /// sheds none of them.
+    pub(crate) fn without_shedding(&self) -> Self {
+        Self {
+            is_exempt_from_shedding: true,
+            ..self.clone()
+        }
+    }
+
+    /// Makes the calling thread the worker with this `index`, and measures its delay. Run it as a task
+    /// of [low priority](ratelimit_core::runtime::spawn_low_priority).
+    pub(crate) async fn run_marker(self, index: usize) -> Infallible {
+        self.inner.shedding.run_marker(index).await
+    }
+
+    /// Returns those of `checks` that the worker has no time for, in order.
+    fn shed(
+        &self,
+        checks: &[CheckRequest<'_>],
+        terms: impl Fn(usize) -> CheckTerms,
+    ) -> Vec<Refusal> {
+        if self.is_exempt_from_shedding {
+            return Vec::new();
+        }
+        self.inner.shedding.offer(checks, self.hop(), terms)
+    }
+
+    /// Admits all `checks` of one call, or sheds them all, so that none has to be rolled back.
+    pub(crate) fn offer_call(
+        &self,
+        checks: &[CheckRequest<'_>],
+        timeout: Duration,
+    ) -> Result<(), WireError> {
+        let load = checks.len();
+        if self
+            .shed(checks, |_| CheckTerms { timeout, load })
+            .is_empty()
+        {
+            return Ok(());
+        }
+        let has_hot_key = checks.iter().any(|check| self.is_hot(check));
+        let error = if has_hot_key { HOT_KEY } else { SHED };
+        self.record_rejection(&self.policies_to_count(checks), &error);
+        Err(error)
+    }
+
+    /// Whether the key of `check` has a large share of the worker's recent checks.
+    pub(crate) fn is_hot(&self, check: &CheckRequest<'_>) -> bool {
+        self.inner.shedding.is_hot(check)
+    }
+
+    /// Whether a worker has recently shed checks.
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.backend().grants().is_overloaded()
+    }
+
+    /// Returns the results of `checks` that were not admitted because of `error`.
+    pub(crate) fn refusals_of(
+        &self,
+        checks: &[CheckRequest<'_>],
+        error: &WireError,
+    ) -> Vec<CheckResult> {
+        let refuse = |check| Err(blame_hot_key(error.clone(), self.is_hot(check)));
+        checks.iter().map(refuse).collect()
+    }
+
+    /// Returns the error of a `command` that was not admitted because of `error`.
+    pub(crate) fn refusal_of_command(
+        &self,
+        command: &RequestBody<'_>,
+        error: WireError,
+    ) -> WireError {
+        let is_hot = new_check(command).is_some_and(|it| self.is_hot(it));
+        command::keep_waiter(command, blame_hot_key(error, is_hot))
     }
 
     /// Returns whom to name in the audit log, if the caller is known and has `permission`.
@@ -208,7 +290,7 @@ impl Dispatcher {
         let terms = CheckTerms { timeout, load };
         let admitted = match self.admit_checks(checks, mode, terms).await {
             Ok(admitted) => admitted,
-            Err(error) => return vec![Err(error); checks.len()],
+            Err(error) => return self.refusals_of(checks, &error),
         };
         let batch = CheckBatch::start(self, checks, mode, |_| admitted.terms);
         admitted.finish(batch).await
@@ -269,15 +351,10 @@ impl Dispatcher {
     ) -> Option<Duration> {
         let _permit = self.admission().admit_waiting(checks)?;
         let deadline = self.now().plus(timeout);
-        let room = async {
-            while !admits(self.admission(), checks) {
-                tokio::time::sleep(ADMISSION_POLL_INTERVAL).await;
-            }
-        };
-        tokio::time::timeout(max_queue_wait(timeout), room)
-            .await
-            .ok()?;
-        Some(self.time_until(deadline))
+        let room = self.admission().wait_until(admits, checks);
+        drop(tokio::time::timeout(max_queue_wait(timeout), room).await);
+        // The last release may have woken only a request that did not fit.
+        admits(self.admission(), checks).then(|| self.time_until(deadline))
     }
 
     /// Executes a request other than a check or a peek, and resolves once its effect is durable.
@@ -294,7 +371,7 @@ impl Dispatcher {
             Err(error) => {
                 let policies = self.policies_to_count(body.claimed_check());
                 self.record_rejection(&policies, &error);
-                ResponseBody::Failed(error)
+                ResponseBody::Failed(self.refusal_of_command(body, error))
             }
         }
     }
@@ -357,8 +434,11 @@ impl Dispatcher {
         if checks.len() == 1 {
             return self.decide(checks, CheckMode::Consume, timeout).await;
         }
-        let outcome = api::check_atomic(Arc::new(self.clone()), checks, timeout).await;
-        outcome.results
+        if let Err(error) = self.offer_call(checks, timeout) {
+            return vec![Err(error); checks.len()];
+        }
+        let backend = Arc::new(self.without_shedding());
+        api::check_atomic(backend, checks, timeout).await.results
     }
 
     /// Returns the key of the cluster's reservation tokens.
@@ -565,6 +645,24 @@ impl Drop for InFlightCall<'_> {
             self.dispatcher
                 .record_rejection(&self.policies, &WireError::Internal);
         }
+    }
+}
+
+/// The check in `command`, if it asks to begin work. A charge reports work that has been done.
+const fn new_check<'a, 'b>(command: &'a RequestBody<'b>) -> Option<&'a CheckRequest<'b>> {
+    match command {
+        RequestBody::Charge(_) => None,
+        _ => command.claimed_check(),
+    }
+}
+
+/// A hot key that meets one of this node's full queues gets the error that never fails open, as it
+/// does when it is shed.
+fn blame_hot_key(error: WireError, is_hot: bool) -> WireError {
+    if is_hot && error == OVERLOADED {
+        HOT_KEY
+    } else {
+        error
     }
 }
 

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use http::Extensions;
 use ratelimit_cluster::audit::Protocol;
+use ratelimit_core::runtime::spawn_low_priority;
 use ratelimit_core::telemetry::LogThrottle;
 use ratelimit_transport::endpoint::configure_tcp;
 use ratelimit_transport::tls::web::WebTls;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -27,10 +28,19 @@ use crate::shutdown::{ShutdownSignal, log_panic};
 /// Pause after a failed `accept`, which usually means that the process is out of file descriptors.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
+/// How many connections are accepted before the open ones get a turn.
+///
+/// A new connection costs as much as several checks, and a proxy opens one whenever all of its others
+/// are busy. If accepting came first, a short delay would cause ever more of them.
+const ACCEPTS_PER_TURN: usize = 8;
+
 /// A protocol served over TCP.
 pub(crate) trait TcpFrontend: Send + Sync + 'static {
     /// The protocol's name in logs.
     const NAME: &'static str;
+
+    /// Whether its connections can carry checks, and so give way to the node's other work.
+    const SERVES_CHECKS: bool = true;
 
     /// What to send on a connection that the node has no room for, before it is closed.
     fn refusal(&self) -> Option<&'static [u8]> {
@@ -83,7 +93,12 @@ pub(crate) async fn serve<F: TcpFrontend>(
     let mut rejection_log = LogThrottle::default();
     let mut shutting_down = pin!(shutdown.triggered());
 
+    let mut accepts = 0;
     loop {
+        if accepts >= ACCEPTS_PER_TURN {
+            accepts = 0;
+            yield_now().await;
+        }
         let accepted = tokio::select! {
             biased;
             () = &mut shutting_down => break,
@@ -93,6 +108,7 @@ pub(crate) async fn serve<F: TcpFrontend>(
             }
             accepted = listener.accept() => accepted,
         };
+        accepts += 1;
         let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -134,7 +150,7 @@ pub(crate) async fn serve<F: TcpFrontend>(
             shutdown.clone(),
         );
         let dispatcher = dispatcher.clone();
-        connections.spawn(async move {
+        let connection = async move {
             tokio::select! {
                 biased;
                 () = permit.wait_until_shed() => {
@@ -149,7 +165,12 @@ pub(crate) async fn serve<F: TcpFrontend>(
                 () = serving => {}
                 () = preauth.displaced() => {}
             }
-        });
+        };
+        if F::SERVES_CHECKS {
+            spawn_low_priority(&mut connections, connection);
+        } else {
+            connections.spawn(connection);
+        }
         tokio::select! {
             biased;
             () = making_room => {}

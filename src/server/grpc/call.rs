@@ -166,6 +166,7 @@ pub(super) fn to_status(error: &WireError) -> Status {
         | WireError::PoliciesChanged { .. }
         | WireError::CommandRefused { .. } => Code::FailedPrecondition,
         WireError::Overloaded { .. }
+        | WireError::KeyOverloaded { .. }
         | WireError::TooManyReservations { .. }
         | WireError::NewKeyRefused { .. }
         | WireError::QueueFull { .. } => Code::ResourceExhausted,

@@ -28,6 +28,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use ratelimit_core::runtime::containment::{Contained, Mutex};
+use ratelimit_core::runtime::spawn_low_priority;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf, Take, join, split};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
@@ -694,6 +695,6 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
             return;
         }
         self.reap();
-        self.tasks.lock().spawn(stream);
+        spawn_low_priority(&mut self.tasks.lock(), stream);
     }
 }

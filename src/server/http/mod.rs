@@ -359,6 +359,7 @@ pub(crate) struct ProbeFrontend(pub(crate) Arc<HttpFrontend>);
 
 impl TcpFrontend for ProbeFrontend {
     const NAME: &'static str = "probes";
+    const SERVES_CHECKS: bool = false;
 
     fn grace_period(&self) -> Option<Duration> {
         Some(preauth::GRACE)

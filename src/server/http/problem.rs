@@ -106,6 +106,7 @@ problems! {
     // Not 507, because proxies and clients that fail open do so on a 5xx.
     NewKeyRefused => ("new-key-refused", CONFLICT, "No room for a new key"),
     QueueFull => ("queue-full", CONFLICT, "Too many waiters"),
+    KeyOverloaded => ("key-overloaded", CONFLICT, "Too many checks for this key"),
     InvalidPolicies => ("invalid-policies", UNPROCESSABLE_ENTITY, "Invalid policy file"),
     PoliciesChanged => ("policies-changed", PRECONDITION_FAILED, "The policies have changed"),
     IfMatchRequired => ("if-match-required", PRECONDITION_REQUIRED, "If-Match required"),
@@ -170,6 +171,7 @@ impl From<&WireError> for Problem {
             WireError::NewKeyRefused { .. } => Self::NewKeyRefused,
             WireError::QueueFull { .. } => Self::QueueFull,
             WireError::Overloaded { .. } => Self::Overloaded,
+            WireError::KeyOverloaded { .. } => Self::KeyOverloaded,
             WireError::DeadlineExceeded => Self::DeadlineExceeded,
             WireError::StorageFailed => Self::StorageFailed,
             WireError::ResponseLost => Self::ResponseLost,

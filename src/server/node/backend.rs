@@ -177,6 +177,10 @@ impl GrantTracker for Guarded<Engine> {
         self.enter(|engine| engine.commits_needed_from(replica, barriers))
     }
 
+    fn is_overloaded(&self) -> bool {
+        self.enter(|engine| engine.is_overloaded())
+    }
+
     fn record_replaced_grant(&self, failed_open: bool) {
         self.enter(|engine| engine.record_replaced_grant(failed_open));
     }

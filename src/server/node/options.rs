@@ -205,6 +205,7 @@ impl NodeOptions {
     pub(super) fn server_limits(&self) -> ServerLimits {
         let defaults = ServerLimits::default();
         ServerLimits {
+            workers: self.worker_count(),
             max_connections: self.max_connections,
             max_tcp_connections: self.max_tcp_connections,
             max_in_flight: defaults.max_in_flight.min(self.max_in_flight),

@@ -5,6 +5,9 @@
 //! to a replica usually runs on another worker than the check, and each must wake the other. With
 //! four workers, a replicated check made 53 % more system calls than with one.
 //!
+//! The requests of clients run at [low priority](spawn_low_priority). So in a flood, packets,
+//! replication, pings and forwarded checks do not queue behind them.
+//!
 //! No worker exits until all have finished serving. A response may depend on a stream that another
 //! worker drives, and the kernel routes a connection's packets to the right socket only while all
 //! sockets are open.
@@ -14,11 +17,12 @@ use std::sync::Arc;
 use futures_util::future::{join, join_all};
 use quinn::Endpoint;
 use ratelimit_cluster::StartError;
-use ratelimit_core::runtime::Thread;
+use ratelimit_core::runtime::{Thread, spawn_low_priority};
 use ratelimit_transport::endpoint::{QuicSocket, ServerEndpointConfig};
 use ratelimit_transport::tls::Revocations;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
 
 use super::backend::NodeBackend;
 use super::listener::{Listeners, ServeFn};
@@ -117,7 +121,7 @@ impl Worker {
         let (assign, assigned) = oneshot::channel::<Assignment>();
         let work = async move || {
             if let Ok(assignment) = assigned.await {
-                assignment.serve(&serving).await;
+                assignment.serve(index, &serving).await;
             }
         };
         let thread = Thread::spawn(&format!("worker-{index}"), work)?;
@@ -139,9 +143,12 @@ struct Assignment {
 }
 
 impl Assignment {
-    async fn serve(self, serving: &watch::Sender<usize>) {
+    async fn serve(self, index: usize, serving: &watch::Sender<usize>) {
         let guard = ServingGuard::new(serving);
         let dispatcher = &self.dispatcher;
+        let mut marker = JoinSet::new();
+        spawn_low_priority(&mut marker, dispatcher.clone().run_marker(index));
+
         let tcp = self
             .listeners
             .into_iter()

@@ -152,6 +152,7 @@ impl RequestBatch<'_> {
             BatchedBody::Command(command) => {
                 if let Err(error) = self.start_command(id, &command, timeout, in_flight) {
                     let policies = self.dispatcher.policies_to_count(command.claimed_check());
+                    let error = self.dispatcher.refusal_of_command(&command, error);
                     self.reject(id, &policies, error);
                 }
                 return Ok(());
@@ -167,8 +168,8 @@ impl RequestBatch<'_> {
                 provisional: None,
             }),
             Err(error) => {
+                self.reject_checks(id, &group.checks[range], &policies, error);
                 group.discard_unadmitted();
-                self.reject(id, &policies, error);
             }
         }
         Ok(())
@@ -185,7 +186,7 @@ impl RequestBatch<'_> {
             self.caller.authorize(permission)?;
         }
         if timeout.is_zero() {
-            return Err(WireError::DeadlineExceeded);
+            return Err(self.too_late());
         }
         self.require_capacity(in_flight)?;
         let load = self.caller_load(in_flight) + checks.len();
@@ -210,7 +211,7 @@ impl RequestBatch<'_> {
                 self.encoder.encode(id, ResponseBody::Done, self.output);
                 Ok(())
             }
-            _ if timeout.is_zero() => Err(WireError::DeadlineExceeded),
+            _ if timeout.is_zero() => Err(self.too_late()),
             // The wait queues have their own bounds.
             RequestBody::Wait { .. } => {
                 if self.dispatcher.hop() == Hop::Client {
@@ -227,6 +228,15 @@ impl RequestBatch<'_> {
                 self.pending.push_command(id, start());
                 Ok(())
             }
+        }
+    }
+
+    /// The error for a request whose deadline has passed before it was read.
+    fn too_late(&self) -> WireError {
+        if self.dispatcher.is_overloaded() {
+            self.dispatcher.reject_overloaded()
+        } else {
+            WireError::DeadlineExceeded
         }
     }
 
@@ -252,6 +262,22 @@ impl RequestBatch<'_> {
     fn reject(&mut self, id: u64, policies: &CheckPolicies, error: WireError) {
         self.dispatcher.record_rejection(policies, &error);
         encode_error(id, error, self.output);
+    }
+
+    /// The `checks` may come from different callers, so a hot key gets an error of its own.
+    fn reject_checks(
+        &mut self,
+        id: u64,
+        checks: &[CheckRequest<'_>],
+        policies: &CheckPolicies,
+        error: WireError,
+    ) {
+        let results = self.dispatcher.refusals_of(checks, &error);
+        if results.iter().all(|it| it.as_ref().err() == Some(&error)) {
+            return self.reject(id, policies, error);
+        }
+        self.dispatcher.record_rejection(policies, &error);
+        self.encoder.encode_decisions(id, &results, self.output);
     }
 
     fn read_at(&self) -> MonoTime {

@@ -32,6 +32,7 @@ use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, decode_extensible, encode};
 use ratelimit_core::protocol::hello::{Hello, VERSIONS, Welcome, negotiate_version};
+use ratelimit_core::runtime::spawn_low_priority;
 use ratelimit_core::types::{NodeId, Role};
 use ratelimit_transport::tls::{Alpn, Revocations};
 use ratelimit_transport::{
@@ -365,11 +366,15 @@ impl QuicFrontend {
                 let connection = connection.clone();
                 let stream =
                     RequestStream::new(dispatcher(hop), caller, forwarded_by, connection, stream);
-                streams.spawn(stream.serve(shutdown.clone()))
+                let serving = stream.serve(shutdown.clone());
+                match hop {
+                    Hop::Client => spawn_low_priority(streams, serving),
+                    Hop::Relayed | Hop::Forwarded => drop(streams.spawn(serving)),
+                }
             }
             StreamKind::Admin => {
                 let (send, recv, _) = stream;
-                streams.spawn(serve_admin_stream(dispatcher(Hop::Client), send, recv))
+                streams.spawn(serve_admin_stream(dispatcher(Hop::Client), send, recv));
             }
         };
 

@@ -101,7 +101,7 @@ impl<'a> PendingReplies<'a> {
         let (admitted, started) = match started.unwrap_or(Err(WireError::Internal)) {
             Ok(started) => started,
             Err(error) => {
-                batch.results = vec![Err(error); checks.len()];
+                batch.results = dispatcher.refusals_of(checks, &error);
                 return self.batches.push_back(Box::pin(ready(batch)));
             }
         };

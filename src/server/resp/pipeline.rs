@@ -342,6 +342,7 @@ const fn error_prefix(error: &WireError) -> &'static str {
         WireError::CostAboveLimit { .. } => "COSTABOVELIMIT",
         WireError::ReservationRequired => "RESERVATIONREQUIRED",
         WireError::Overloaded { .. } => "OVERLOADED",
+        WireError::KeyOverloaded { .. } => "KEYOVERLOADED",
         WireError::NewKeyRefused { .. } => "NEWKEYREFUSED",
         WireError::QueueFull { .. } => "QUEUEFULL",
         WireError::DeadlineExceeded => "TIMEOUT",

@@ -13,6 +13,7 @@ mod forwarding;
 mod limits;
 mod panics;
 mod requests;
+mod shedding;
 mod shutdown;
 
 use std::cell::Cell;

@@ -367,13 +367,20 @@ impl Controller {
         let members = self.coordinator.members();
         let mut peers = self.coordinator.neighbours().clone();
         peers.retain(|&peer| !members.is_down(peer));
+        let load = self.engine.load();
+        let mut lossy_links = vitals.lossy_links();
+        if load.is_overloaded(now) {
+            // Its own socket buffers may be dropping the packets.
+            lossy_links.clear();
+        }
         let observed = Observation {
-            lossy_links: vitals.lossy_links(),
+            lossy_links,
             hears_peers_badly: vitals.hears_badly(&peers),
             peers,
             disk_space: self.engine.disk_space().latest(),
             clock: self.engine.wall_clock().verdict(),
             stalls: vitals.take_stalls(),
+            checks: load.take_offered(),
             unfit: members.unfit_nodes(),
         };
         let reason = self.fitness.update(observed, now);

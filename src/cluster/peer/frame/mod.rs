@@ -77,6 +77,8 @@ pub(crate) struct HealthReport {
     pub(crate) trusts_clock: bool,
     /// The share of the last few seconds in which it waited for the CPU or for a slow disk.
     pub(crate) stall_percent: u8,
+    /// The checks that it was offered in those seconds, including forwarded and refused ones.
+    pub(crate) checks_per_second: u64,
 }
 
 /// Splits a consensus message into one or more frames.

@@ -13,6 +13,7 @@ use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::frame::{FrameBuffer, decode};
 use ratelimit_core::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, ReplicaFrame, SlotClock};
 use ratelimit_core::types::NodeId;
+use ratelimit_engine::GrantTracker as _;
 use ratelimit_engine::storage::store::StoreOp;
 use ratelimit_transport::{CloseCode, PING_INTERVAL, PingOutcome, Pinger};
 use tokio::sync::Notify;
@@ -120,6 +121,7 @@ impl ReplicationSender {
         let events = &self.shared.events;
         let mut pinger = Pinger::new(connection);
         let mut was_responsive = false;
+        let mut was_overloaded = false;
         while !pinger.is_dead() {
             let outcome = pinger.ping(vitals.lateness().multiplier()).await;
             if let PingOutcome::Echoed { was_lost } = outcome {
@@ -134,6 +136,13 @@ impl ReplicationSender {
             was_responsive = is_responsive;
 
             if is_responsive {
+                // An overload's slow echoes would go on delaying a failover long after it has ended.
+                let is_overloaded = self.shared.engine.is_overloaded();
+                if was_overloaded && !is_overloaded {
+                    pinger = Pinger::new(connection);
+                }
+                was_overloaded = is_overloaded;
+
                 let peers = u32::try_from(self.shared.replicator.send_queues().count());
                 let interval = PING_SPACING.saturating_mul(peers.unwrap_or(u32::MAX));
                 let interval = interval.clamp(PING_INTERVAL, MAX_PING_INTERVAL);

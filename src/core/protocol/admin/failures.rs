@@ -54,7 +54,7 @@ impl FailureReason {
             WireError::InvalidArgument { .. } => Self::InvalidArgument,
             WireError::NewKeyRefused { .. } => Self::NewKeyRefused,
             WireError::QueueFull { scope: QueueScope::Caller | QueueScope::Node } => Self::QueueFull,
-            WireError::Overloaded { .. } => Self::Overloaded,
+            WireError::Overloaded { .. } | WireError::KeyOverloaded { .. } => Self::Overloaded,
             WireError::DeadlineExceeded
             | WireError::CountsUnavailable { cause: Outage::Timeout, .. } => Self::Timeout,
             WireError::CountsUnavailable { .. }

@@ -162,6 +162,7 @@ export class TransportError extends UnavailableError {
  * - `inline-limits-disabled`: The option `limit` needs `allow_inline_limits` in the policy file.
  * - `reservation-required`: The key has a concurrency limit, so you must call `reserve`.
  * - `invalid-argument`: An override, a usage or a `ttlMs` does not suit the policy.
+ * - `key-overloaded`: The nodes are overloaded, and this key has a large share of their load.
  * - `new-key-refused`: The key is new, and its policy has reached `max_keys` or a disk is nearly
  *   full.
  */

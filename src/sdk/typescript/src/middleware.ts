@@ -107,7 +107,7 @@ const INVALID = {
 } as const;
 /** Keys and costs come from the incoming request, so these are its sender's fault. */
 const SENDER_ERRORS = ["key-empty", "key-too-long", "cost-above-limit"];
-const NO_ROOM_ERRORS = ["new-key-refused", "too-many-reservations"];
+const NO_ROOM_ERRORS = ["new-key-refused", "too-many-reservations", "key-overloaded"];
 
 const RULE_TYPES: OptionTypes<Rule<unknown>> = {
   policy: ["string", "function"],

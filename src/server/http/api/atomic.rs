@@ -121,13 +121,24 @@ async fn decide_together(
     timeout: Duration,
 ) -> Vec<Decided> {
     let dispatcher = &request.api.dispatcher;
-    let backend = Arc::new(dispatcher.clone());
+    let admit = |atomic: &AtomicRequest<'_>| dispatcher.offer_call(atomic.checks, timeout);
+    let admissions: Vec<_> = atomics.iter().map(admit).collect();
+    let admitted: Vec<_> = zip(atomics, &admissions)
+        .filter_map(|(atomic, admission)| admission.is_ok().then_some(*atomic))
+        .collect();
+
+    let backend = Arc::new(dispatcher.without_shedding());
     // Signing the empty id gives a prefix that ties all of the batch's ids to the caller's token.
     let id_scope = request.caller.scope_reservation_id("");
-    let results = check_atomic_batch(backend, atomics, &id_scope, timeout).await;
+    let results = check_atomic_batch(backend, &admitted, &id_scope, timeout).await;
+    let mut results = results.into_iter();
 
     let mut decided = Vec::with_capacity(atomics.len());
-    for (outcome, handle) in results {
+    for admission in admissions {
+        let (outcome, handle) = match admission {
+            Ok(()) => results.next().expect("one result per admitted request"),
+            Err(error) => (AtomicOutcome::of_single_check(Err(error), 0), None),
+        };
         let open = handle.map(|handle| OpenReservation::new(dispatcher.token_key(), &handle));
         decided.push((outcome, open));
     }

@@ -398,7 +398,11 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         .denial::<DecisionBody<'_>>("Denied")
         .problems(INVALID_CHECK)
         .problems(OUTAGE)
-        .problems(&[Problem::NewKeyRefused, Problem::QueueFull]);
+        .problems(&[
+            Problem::KeyOverloaded,
+            Problem::NewKeyRefused,
+            Problem::QueueFull,
+        ]);
     routes.add_head("/v1/check/{policy}");
 
     let key = key_parameter("The key, unless it is in the body or key_from is configured.");
@@ -423,7 +427,11 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         .denial::<DecisionBody<'_>>("Denied")
         .problems(INVALID_CHECK)
         .problems(OUTAGE)
-        .problems(&[Problem::NewKeyRefused, Problem::QueueFull]);
+        .problems(&[
+            Problem::KeyOverloaded,
+            Problem::NewKeyRefused,
+            Problem::QueueFull,
+        ]);
 
     routes
         .add(Method::GET, "/v1/peek/{policy}", peek, api)
@@ -436,7 +444,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         .quota_headers()
         .problems(INVALID_CHECK)
         .problems(OUTAGE)
-        .problems(&[Problem::NewKeyRefused]);
+        .problems(&[Problem::KeyOverloaded, Problem::NewKeyRefused]);
 
     routes
         .add(Method::POST, "/v1/peek/{policy}", peek, api)
@@ -452,7 +460,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         .quota_headers()
         .problems(INVALID_CHECK)
         .problems(OUTAGE)
-        .problems(&[Problem::NewKeyRefused]);
+        .problems(&[Problem::KeyOverloaded, Problem::NewKeyRefused]);
 
     routes
         .add(Method::POST, "/v1/check", check_all, api)
@@ -466,7 +474,11 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         .denial::<DecisionsBody<'_>>(ATOMIC_DENIAL)
         .problems(INVALID_CHECK)
         .problems(OUTAGE)
-        .problems(&[Problem::NewKeyRefused, Problem::QueueFull]);
+        .problems(&[
+            Problem::KeyOverloaded,
+            Problem::NewKeyRefused,
+            Problem::QueueFull,
+        ]);
 
     routes
         .add(Method::POST, "/v1/batch", batch, api)

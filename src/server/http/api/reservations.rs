@@ -135,6 +135,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         .problems(OUTAGE)
         .problems(&[
             Problem::TooManyReservations,
+            Problem::KeyOverloaded,
             Problem::NewKeyRefused,
             Problem::QueueFull,
         ]);

@@ -188,6 +188,18 @@ async fn errors_after_a_lost_attempt_say_that_it_may_have_been_counted() {
 }
 
 #[tokio::test]
+async fn the_refusal_of_an_owner_that_sheds_load_is_not_retried() {
+    const SHED: WireError = WireError::Overloaded { retry_ms: 3000 };
+    let (cluster, flaky) = with_flaky_owner(|_| ("check", ResponseBody::Failed(SHED)));
+    // The response to the first request is lost.
+    for (error, requests) in [(WireError::ResponseLost, 2), (SHED, 3)] {
+        let results = cluster.node(1).decide(&["50:a"], LONG, Hop::Client).await;
+        assert_eq!(results, [Err(error)]);
+        assert_eq!(flaky.seen.lock().len(), requests);
+    }
+}
+
+#[tokio::test]
 async fn only_a_request_that_has_failed_over_waits_for_a_quorum() {
     const NO_QUORUM: WireError = WireError::CountsUnavailable {
         cause: Outage::NoQuorum,

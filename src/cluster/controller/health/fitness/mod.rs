@@ -13,7 +13,8 @@
 //! | [stalls](slowness), from slow writes or a lack of CPU | it stalls much more than every neighbour, and no other node is unfit for that |
 //!
 //! Stalls are special because load causes them, and load moves with the slots. If each stalling
-//! node handed them off, an overloaded cluster would end up with a single owner.
+//! node handed them off, an overloaded cluster would end up with a single owner. For the same
+//! reason, a node that waits for the CPU because it has [more work](workload) than its peers stays fit.
 //!
 //! The node returns when the symptom has been gone for a while. A starved node looks well as soon as
 //! it has no work, so that wait doubles with each relapse, as in BGP's flap damping (RFC 2439).
@@ -21,6 +22,7 @@
 mod slowness;
 #[cfg(test)]
 mod tests;
+mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,6 +33,7 @@ use ratelimit_core::types::{MonoTime, NodeId};
 use ratelimit_engine::ClockVerdict;
 
 use self::slowness::SlownessDetector;
+use self::workload::Workload;
 use crate::peer::frame::HealthReport;
 use crate::vitals::Stalls;
 
@@ -69,6 +72,8 @@ pub(in crate::controller) struct Observation {
     pub(in crate::controller) clock: ClockVerdict,
     /// Since the previous observation.
     pub(in crate::controller) stalls: Stalls,
+    /// The checks that it was offered since the previous observation.
+    pub(in crate::controller) checks: usize,
     /// The members that have announced that they are unfit, and are not down.
     pub(in crate::controller) unfit: BTreeMap<NodeId, UnfitReason>,
 }
@@ -124,6 +129,7 @@ pub(in crate::controller) struct Fitness {
     latest: Observation,
     peers: BTreeMap<NodeId, Peer>,
     slowness: SlownessDetector,
+    workload: Workload,
     state: State,
     /// The wait that applies now or, while the node is fit, after its next sickness.
     wait: Duration,
@@ -154,6 +160,7 @@ impl Fitness {
             latest: Observation::default(),
             peers: BTreeMap::new(),
             slowness: SlownessDetector::default(),
+            workload: Workload::default(),
             state: State::Fit {
                 wait_halves_at: MonoTime::default(),
             },
@@ -168,6 +175,7 @@ impl Fitness {
             disk_space: self.latest.disk_space,
             trusts_clock: self.latest.clock == ClockVerdict::Trusted,
             stall_percent: self.slowness.stall_percent(),
+            checks_per_second: self.workload.checks_per_second(),
         }
     }
 
@@ -197,13 +205,14 @@ impl Fitness {
     ) -> Option<UnfitReason> {
         self.peers.retain(|peer, _| observed.peers.contains(peer));
         self.latest = observed;
+        self.workload.record(self.latest.checks, now);
 
         // Without any report, the peers count as healthy, so that a slow node remains unfit.
         let worst_peer = self.peers.values().map(|peer| peer.report.stall_percent);
         self.slowness
             .record(self.latest.stalls, worst_peer.max().unwrap_or(0));
         let must_tolerate_stalls = self.must_tolerate_stalls();
-        if must_tolerate_stalls {
+        if must_tolerate_stalls || self.stalls_from_load() {
             self.slowness.end_episode();
         }
 
@@ -257,6 +266,14 @@ impl Fitness {
         let is_witness = |peer: &&Peer| peer.streaks.get(&reason) >= Some(&WITNESS_REPORTS);
         let witnesses = self.peers.values().filter(is_witness).count();
         witnesses >= MIN_PEERS && 2 * witnesses > self.latest.peers.len()
+    }
+
+    /// Whether this node waits for the CPU because of its work, which would stall the next owner too.
+    fn stalls_from_load(&self) -> bool {
+        let stalls = self.latest.stalls;
+        let peers = self.peers.values();
+        let peer_rates: Vec<_> = peers.map(|peer| peer.report.checks_per_second).collect();
+        stalls.cpu > stalls.disk && self.workload.exceeds(&peer_rates)
     }
 
     /// Whether this node has to own its slots however much it stalls.

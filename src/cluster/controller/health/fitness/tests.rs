@@ -160,6 +160,23 @@ fn a_node_must_stall_much_more_than_all_of_its_peers_for_ten_seconds() {
 }
 
 #[test]
+fn a_node_that_waits_for_the_cpu_leaves_only_if_it_has_no_more_work_than_its_peers() {
+    for (checks, leaves) in [
+        ([3000, 1000, 1000], false),
+        ([1100, 1000, 1000], true),
+        ([500, 1000, 1000], true),
+        ([64, 0, 0], true),
+    ] {
+        let unfit = Cluster::new(3).run(30, |me, observed| {
+            stalling(&[500, 0, 0])(me, observed);
+            observed.checks = pick(&checks, me);
+        });
+        let expected = Vec::from_iter(leaves.then_some((0, ShortOfCpu)));
+        assert_eq!(unfit, expected, "{checks:?}");
+    }
+}
+
+#[test]
 fn one_long_stall_is_no_sickness_but_its_repetition_is() {
     let hang = |me, observed: &mut Observation| {
         if me == 0 {

@@ -75,6 +75,8 @@ class InvalidRequestError(RateLimiterError):
     - `inline-limits-disabled` means that the policy file does not have `allow_inline_limits`.
     - `invalid-limit` means that an inline limit or the limit of an override is invalid.
     - `invalid-argument` means that an override, a usage or a `ttl` does not suit the policy.
+    - `key-overloaded` means that the nodes are overloaded, and that this key has a large share of
+      their load.
     - `new-key-refused` means that the cluster accepts no new keys, because the policy has reached
       its `max_keys` or a disk is nearly full.
     """

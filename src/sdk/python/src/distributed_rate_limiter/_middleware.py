@@ -358,8 +358,8 @@ def _from_error(checks: list[Check], error: InvalidRequestError | UnavailableErr
 
 
 def _is_temporary(error: InvalidRequestError | UnavailableError) -> bool:
-    is_out_of_room = error.code in ("new-key-refused", "queue-full", "too-many-reservations")
-    return isinstance(error, UnavailableError) or is_out_of_room
+    no_room = ("new-key-refused", "queue-full", "too-many-reservations", "key-overloaded")
+    return isinstance(error, UnavailableError) or error.code in no_room
 
 
 def _is_denial(decision: Decision) -> bool:

@@ -1,0 +1,373 @@
+//! Decides how many checks a worker starts, from how long its work has to wait. Sans-IO.
+//!
+//! A worker that starts more than it can finish delays everything, until all callers have left before
+//! their responses come (*congestion collapse*). So it *sheds* the excess: it refuses those checks
+//! before it has done anything for them (Yanacek, "Using load shedding to avoid overload").
+//!
+//! The worker's run queue is the only queue. A *round* begins with [`UNTIMED_CHECKS`] checks. Then a
+//! *marker*, which is an empty task, joins the queue, and the round lasts until that has got through.
+//! The marker's *delay* is the CPU time that others have taken. Whatever waits for a disk, a distant
+//! replica, a failover or its turn takes none, so slowness alone never looks like overload.
+//!
+//! A round is *late* if its delay is above the *target*, which follows from its checks' timeouts.
+//!
+//! | rounds | the next round admits |
+//! |---|---|
+//! | are on time, or their delay is shrinking | everything |
+//! | are late, after a round that was slow too | as many checks as would have met the target: the *budget* |
+//! | refuse checks | that budget, corrected by the latest delay |
+//! | have been on time and refused nothing for a second | everything again |
+//!
+//! For example, if 1,200 checks cause a delay of 200 ms and the target is 100 ms, the budget is 600. As
+//! in Nichols and Jacobson, "Controlling Queue Delay" (2012), only a standing queue counts, so a burst
+//! passes.
+
+use std::time::Duration;
+
+use ratelimit_core::types::{MonoTime, has_room, max_queue_wait};
+
+/// A round's delay is measured only after this many checks, so that light traffic rarely pays for it.
+const UNTIMED_CHECKS: usize = 64;
+
+/// Every round admits this many checks, so a few callers are never refused, however slow the node is.
+const MIN_BUDGET: usize = 192;
+
+/// A round admits at least one in this many checks, even if refusing the rest takes all of its time.
+const MIN_ADMITTED_SHARE: usize = 32;
+
+/// Each priority gets at least this fraction of the budget.
+const MIN_PRIORITY_SHARE: usize = 8;
+
+/// A round that has no budget still stops admitting once its checks beyond this many have taken too
+/// long. That covers a flood which arrives all at once.
+const MAX_BURST: usize = 512;
+
+/// The target is this fraction of the round's shortest timeout, because a check passes through the
+/// queues of three nodes, and through some of them several times.
+const TARGETS_PER_TIMEOUT: u32 = 40;
+
+/// No caller can lower the target further, since that would refuse the checks of others.
+const MIN_TARGET: Duration = Duration::from_millis(100);
+
+/// Pings wait for the worker too.
+const MAX_TARGET: Duration = Duration::from_millis(250);
+
+/// How long a budget outlasts the last round that has needed it.
+const BUDGET_LIFETIME: Duration = Duration::from_secs(1);
+
+/// Which checks get a round's budget first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Priority {
+    /// Another node has worked on it already.
+    Forwarded,
+    /// It comes from a client.
+    New,
+    /// Its key is [hot](super::hot_keys).
+    HotKey,
+}
+
+const PRIORITIES: usize = Priority::HotKey as usize + 1;
+
+/// Checks that are admitted or refused together.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Arrival {
+    pub(crate) priority: Priority,
+    pub(crate) checks: usize,
+    pub(crate) timeout: Duration,
+    /// The checks that their caller has outstanding. See [`has_room`].
+    pub(crate) caller_load: usize,
+}
+
+/// The admission state of one worker.
+#[derive(Debug, Default)]
+pub(crate) struct LoadShedder {
+    round: Round,
+    previous_delay: Duration,
+    /// The checks that would have met the target in the previous round.
+    previous_capacity: usize,
+    budget: Option<Budget>,
+}
+
+#[derive(Debug, Default)]
+struct Round {
+    /// By priority.
+    offered: [usize; PRIORITIES],
+    admitted: [usize; PRIORITIES],
+    shortest_timeout: Option<Duration>,
+    /// When the round exceeded [`UNTIMED_CHECKS`].
+    marked_at: Option<MonoTime>,
+    /// When it exceeded [`MAX_BURST`].
+    burst_exceeded_at: Option<MonoTime>,
+}
+
+impl Round {
+    fn offered(&self) -> usize {
+        self.offered.iter().sum()
+    }
+
+    fn admitted(&self) -> usize {
+        self.admitted.iter().sum()
+    }
+
+    fn target(&self) -> Duration {
+        let timeout = self.shortest_timeout.unwrap_or_default();
+        (timeout / TARGETS_PER_TIMEOUT).clamp(MIN_TARGET, MAX_TARGET)
+    }
+
+    /// Whether the round has taken so long that a check with this `timeout` would end too late.
+    fn is_too_long_for(&self, timeout: Duration, now: MonoTime) -> bool {
+        self.burst_exceeded_at
+            .is_some_and(|since| now.since(since) > max_queue_wait(timeout))
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Budget {
+    checks: usize,
+    /// By priority.
+    shares: [usize; PRIORITIES],
+    expires_at: MonoTime,
+}
+
+impl Budget {
+    /// Gives each priority what the higher ones would have left of `checks` in the `last` round.
+    ///
+    /// For example, with a budget of 800, and 300 forwarded and 450 new checks, the shares are 800, 500
+    /// and 100. The last would be 50, but for [`MIN_PRIORITY_SHARE`].
+    fn new(checks: usize, last: &Round, now: MonoTime) -> Self {
+        let checks = checks
+            .max(MIN_BUDGET)
+            .max(last.offered() / MIN_ADMITTED_SHARE);
+        let mut left = checks;
+        let shares = last.offered.map(|offered| {
+            let share = left.max(checks / MIN_PRIORITY_SHARE);
+            left = left.saturating_sub(offered);
+            share
+        });
+        Self {
+            checks,
+            shares,
+            expires_at: now.plus(BUDGET_LIFETIME),
+        }
+    }
+}
+
+impl LoadShedder {
+    /// Whether [`admit`](Self::admit) may refuse a check with this `timeout`. If not, its priority
+    /// does not matter.
+    pub(crate) fn is_shedding(&self, timeout: Duration, now: MonoTime) -> bool {
+        self.budget.is_some() || self.round.is_too_long_for(timeout, now)
+    }
+
+    /// Whether the round waits for its marker, which must then call [`end_round`](Self::end_round).
+    pub(crate) const fn awaits_marker(&self) -> bool {
+        self.round.marked_at.is_some()
+    }
+
+    /// Returns whether the checks may start.
+    pub(crate) fn admit(&mut self, arrival: Arrival, now: MonoTime) -> bool {
+        self.record_offer(arrival, now);
+        let has_room = self.has_room_for(arrival, now);
+        if has_room {
+            self.round.admitted[arrival.priority as usize] += arrival.checks;
+        }
+        has_room
+    }
+
+    fn record_offer(&mut self, arrival: Arrival, now: MonoTime) {
+        let round = &mut self.round;
+        round.offered[arrival.priority as usize] += arrival.checks;
+        let shortest = round.shortest_timeout.unwrap_or(Duration::MAX);
+        round.shortest_timeout = Some(shortest.min(arrival.timeout));
+
+        if round.offered() > UNTIMED_CHECKS && round.marked_at.is_none() {
+            round.marked_at = Some(now);
+            // Only here, so that a budget holds throughout a round that outlasts it.
+            self.budget.take_if(|budget| now > budget.expires_at);
+        }
+        if round.offered() > MAX_BURST {
+            round.burst_exceeded_at.get_or_insert(now);
+        }
+    }
+
+    fn has_room_for(&self, arrival: Arrival, now: MonoTime) -> bool {
+        if self.round.admitted() < MIN_BUDGET {
+            return true;
+        }
+        let priority = arrival.priority as usize;
+        let is_within_share = self.budget.is_none_or(|budget| {
+            let admitted = self.round.admitted[priority];
+            has_room(admitted, budget.shares[priority], arrival.caller_load)
+        });
+        is_within_share && !self.round.is_too_long_for(arrival.timeout, now)
+    }
+
+    /// Records that the marker has got through the queue. Returns how many checks the round was offered.
+    pub(crate) fn end_round(&mut self, now: MonoTime) -> usize {
+        let round = std::mem::take(&mut self.round);
+        let delay = now.since(round.marked_at.unwrap_or(now));
+        let target = round.target();
+        let capacity = scale(round.admitted(), delay, target);
+        let previous_delay = std::mem::replace(&mut self.previous_delay, delay);
+        let previous_capacity = std::mem::replace(&mut self.previous_capacity, capacity);
+
+        // A pause follows a quick round, and after it each round is much shorter than the one before.
+        let is_lasting = previous_delay > target / 3 && delay >= previous_delay * 3 / 4;
+        let is_standing_queue = delay > target && is_lasting;
+        let has_refused = round.admitted() < round.offered();
+        let checks = match self.budget {
+            Some(budget) if has_refused => {
+                Some(scale(budget.checks.min(round.offered()), delay, target))
+            }
+            // The better of the two, because a round may have been held up by something else.
+            _ if is_standing_queue || has_refused => Some(capacity.max(previous_capacity)),
+            _ => None,
+        };
+        if let Some(checks) = checks {
+            self.budget = Some(Budget::new(checks, &round, now));
+        }
+        round.offered()
+    }
+}
+
+/// Returns how many checks would cause the `target` delay, if `checks` have caused `delay`. That is
+/// at most twice as many, because a short round says little about a long one.
+fn scale(checks: usize, delay: Duration, target: Duration) -> usize {
+    let scaled = checks as u128 * target.as_micros() / delay.max(target / 2).as_micros();
+    usize::try_from(scaled).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    const CHECK_COST: Duration = Duration::from_micros(100);
+    const REFUSAL_COST: Duration = Duration::from_micros(10);
+    const CAPACITY: u64 = 10_000;
+
+    /// A worker whose rounds each take what has arrived during the previous one.
+    #[derive(Default)]
+    struct Worker {
+        shedder: LoadShedder,
+        now: MonoTime,
+        last_round: Duration,
+    }
+
+    /// The checks of one priority.
+    #[derive(Debug, Default, Clone, Copy)]
+    struct Counts {
+        admitted: u64,
+        refused: u64,
+    }
+
+    impl Worker {
+        fn offer(&mut self, priority: Priority, counts: &mut [Counts; PRIORITIES]) {
+            let arrival = Arrival {
+                priority,
+                checks: 1,
+                timeout: TIMEOUT,
+                caller_load: 1,
+            };
+            let counts = &mut counts[priority as usize];
+            if self.shedder.admit(arrival, self.now) {
+                counts.admitted += 1;
+                self.now = self.now.plus(CHECK_COST);
+            } else {
+                counts.refused += 1;
+                self.now = self.now.plus(REFUSAL_COST);
+            }
+        }
+
+        /// Offers `rate` checks a second, whose priorities follow the `pattern`.
+        fn run(&mut self, seconds: u64, rate: u64, pattern: &[Priority]) -> [Counts; PRIORITIES] {
+            let mut counts = [Counts::default(); PRIORITIES];
+            let mut priorities = pattern.iter().cycle();
+            let end = self.now.plus(Duration::from_secs(seconds));
+            while self.now < end {
+                let started = self.now;
+                let arrived = self.last_round.as_micros() * u128::from(rate) / 1_000_000;
+                for _ in 0..arrived {
+                    self.offer(*priorities.next().unwrap(), &mut counts);
+                }
+                if self.shedder.awaits_marker() {
+                    self.shedder.end_round(self.now);
+                }
+                self.now = self.now.max(started.plus(Duration::from_millis(5)));
+                self.last_round = self.now.since(started);
+            }
+            counts
+        }
+    }
+
+    #[test]
+    fn a_flood_gets_what_the_refusals_leave_of_the_capacity_and_a_short_delay() {
+        for factor in [2, 4, 6] {
+            let mut worker = Worker::default();
+            worker.run(2, factor * CAPACITY, &[Priority::New]);
+            let [_, new, _] = worker.run(10, factor * CAPACITY, &[Priority::New]);
+
+            // With x checks, the second is used up if 100 x + 10 (offered - x) = 1,000,000.
+            let ideal = (1_000_000 - 10 * factor * CAPACITY) / 90;
+            assert!(new.admitted / 10 >= ideal * 9 / 10, "{factor}: {new:?}");
+            assert!(worker.last_round < 2 * MIN_TARGET, "{factor}");
+        }
+    }
+
+    #[test]
+    fn the_backlog_of_a_pause_is_not_refused() {
+        let mut worker = Worker::default();
+        worker.run(1, CAPACITY / 2, &[Priority::New]);
+        worker.last_round = Duration::from_millis(800);
+        let [_, new, _] = worker.run(2, CAPACITY / 2, &[Priority::New]);
+        assert_eq!(new.refused, 0);
+    }
+
+    #[test]
+    fn a_flood_that_arrives_at_once_is_admitted_for_a_quarter_of_its_timeout() {
+        let mut worker = Worker::default();
+        let mut counts = [Counts::default(); PRIORITIES];
+        (0..60_000).for_each(|_| worker.offer(Priority::New, &mut counts));
+        let [_, new, _] = counts;
+        assert!((7500..8100).contains(&new.admitted), "{new:?}");
+    }
+
+    #[test]
+    fn a_lower_priority_is_refused_first_but_keeps_a_share() {
+        use Priority::{Forwarded, HotKey, New};
+        for (high, low) in [(Forwarded, New), (New, HotKey)] {
+            let mut worker = Worker::default();
+            let pattern = [high, low, low, low];
+            worker.run(2, 2 * CAPACITY, &pattern);
+            let counts = worker.run(5, 2 * CAPACITY, &pattern);
+            assert_eq!(counts[high as usize].refused, 0, "{high:?}");
+
+            let counts = worker.run(5, 4 * CAPACITY, &[high, high, high, low]);
+            let share = counts[low as usize].admitted * 100 / counts[high as usize].admitted;
+            assert!(share >= 10, "{low:?} gets {share} %");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn after_any_floods_half_of_the_capacity_and_bursts_are_admitted_again(
+            rates in vec(0..8 * CAPACITY, 1..5),
+        ) {
+            let pattern = [Priority::New, Priority::HotKey, Priority::Forwarded];
+            let mut worker = Worker::default();
+            for rate in rates {
+                worker.run(1, rate, &pattern);
+            }
+            worker.run(2, CAPACITY / 2, &pattern);
+
+            worker.last_round = Duration::from_millis(200);
+            let counts = worker.run(1, CAPACITY / 2, &pattern);
+            prop_assert!(counts.iter().all(|it| it.refused == 0), "{counts:?}");
+        }
+    }
+}
