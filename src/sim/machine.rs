@@ -15,8 +15,8 @@ use rand::{random_bool, random_range};
 use ratelimit_cluster::consensus::{ConsensusEffect, ConsensusMessage};
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::{
-    CommitEvent, EncodingEvent, FanoutEvent, Host, LeaseEvent, ReleaseEvent, ReplicaMoveEvent,
-    ResumeEvent, RosterEvent, SettlementEvent, TransferEvent, VerdictEvent,
+    AdmissionEvent, CommitEvent, EncodingEvent, FanoutEvent, Host, LeaseEvent, ReleaseEvent,
+    ReplicaMoveEvent, ResumeEvent, RosterEvent, SettlementEvent, TransferEvent, VerdictEvent,
 };
 use ratelimit_core::types::{ClusterVersion, MonoTime};
 use ratelimit_engine::Engine;
@@ -205,14 +205,20 @@ impl Machine {
         self.cpu.borrow_mut().set_millicores(millicores);
     }
 
+    /// Makes all work take time: `slowdown` times as long as on a real core.
+    pub(crate) fn set_cpu_slowdown(&self, slowdown: u64) {
+        self.cpu.borrow_mut().set_slowdown(slowdown);
+    }
+
     /// Makes each write block the whole process for `latency`.
     pub(crate) fn set_write_latency(&self, latency: Millis) {
         self.write_latency.set(latency);
     }
 
     /// True time, as the process experiences it.
-    fn now_after_writes(&self) -> Millis {
-        now().max(self.writing_until.get())
+    fn now_after_work(&self) -> Millis {
+        let busy_until = self.cpu.borrow().busy_until();
+        now().max(self.writing_until.get()).max(busy_until)
     }
 
     /// The process misses its turns for `span`.
@@ -319,7 +325,7 @@ impl Machine {
 impl Host for Machine {
     fn mono_now(&self) -> MonoTime {
         const UPTIME_AT_START: Millis = 60_000;
-        let uptime = UPTIME_AT_START + self.now_after_writes() - self.booted_at.get();
+        let uptime = UPTIME_AT_START + self.now_after_work() - self.booted_at.get();
         MonoTime::from_ns(uptime * self.nanos_per_milli)
     }
 
@@ -373,6 +379,10 @@ impl Host for Machine {
             return;
         }
 
+        if let Some(event) = event.downcast_ref::<AdmissionEvent>() {
+            return self.cpu.borrow_mut().charge(cpu::admission_cost(event));
+        }
+
         self.observe_drains(event);
         if let Some(effect) = event.downcast_ref::<ConsensusEffect>() {
             self.observe_effect(effect);
@@ -403,7 +413,7 @@ impl Host for Machine {
             self.disk.borrow_mut().on_access(*access);
             self.cpu.borrow_mut().charge(cpu::DISK_ACCESS_COST);
             if matches!(access, DiskAccess::Write(_)) {
-                let ends_at = self.now_after_writes() + self.write_latency.get();
+                let ends_at = self.now_after_work() + self.write_latency.get();
                 self.writing_until.set(ends_at);
             }
             self.reach(format!("disk {access:?}"));
@@ -497,8 +507,8 @@ impl Process {
             return;
         }
 
-        let is_writing = now() < self.machine.writing_until.get();
-        if is_writing || self.machine.cpu.borrow_mut().is_throttled() {
+        let is_busy = now() < self.machine.now_after_work();
+        if is_busy || self.machine.cpu.borrow_mut().is_throttled() {
             return;
         }
 

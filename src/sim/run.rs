@@ -12,6 +12,7 @@ use crate::hardware::network::{LinkQuality, MachineLoss};
 use crate::nemesis::{self, Fault, Workloads};
 use crate::recorder::{self, Coverage, Outcome};
 use crate::scenarios::availability::{self, NodeFailure};
+use crate::scenarios::flood::{self, Circumstance};
 use crate::scenarios::sickness::{self, Degree, Sickness, Spread};
 use crate::scenarios::{
     atomic_waiters, backup, catch_up, control_plane, forming, large_cluster, new_policy,
@@ -158,6 +159,12 @@ pub struct Plan {
     /// Which nodes are sick
     #[arg(long, value_enum, default_value = "one", requires = "sickness")]
     spread: Spread,
+    /// Offer three nodes this percentage of their capacity
+    #[arg(long, value_name = "PERCENT", conflicts_with_all = ["scenario", "faults", "script", "limit_script", "lease_script", "sickness", "nodes", "replicas"])]
+    flood: Option<u64>,
+    /// What else is so during the flood
+    #[arg(long, value_enum, value_delimiter = ',', requires = "flood")]
+    with: Vec<Circumstance>,
 }
 
 impl Plan {
@@ -188,6 +195,9 @@ impl Plan {
         }
         if let Some(kind) = self.sickness {
             return sickness::run(self.nodes.unwrap_or(3), kind, self.degree, self.spread);
+        }
+        if let Some(percent) = self.flood {
+            return flood::run(percent, &self.with);
         }
 
         match self.scenario {
@@ -271,6 +281,7 @@ impl Plan {
             && self.leases != Some(false)
             && self.script.is_none()
             && self.sickness.is_none()
+            && self.flood.is_none()
             && self.lease_script.is_none()
             && self.limit_script.is_none();
         if self.scenario == Scenario::Random && is_unrestricted {

@@ -1,10 +1,11 @@
 //! A CPU quota, enforced as by Linux's cgroups: a process that has used up its share of a period
-//! does not run until the next one.
+//! does not run until the next one. A machine can also have a slow core, on which all work takes time.
 //!
 //! Simulated code takes no time, so a node is charged for what it does instead. The costs are
 //! roughly those of a real node.
 
 use ratelimit_cluster::consensus::ConsensusEffect;
+use ratelimit_core::runtime::simulation::AdmissionEvent;
 
 use crate::time::{Millis, now};
 
@@ -19,6 +20,12 @@ pub(crate) const PACKET_COST: Micros = 60;
 /// One write or sync.
 pub(crate) const DISK_ACCESS_COST: Micros = 20;
 
+/// Deciding or forwarding one check of a batch, and replicating it.
+const CHECK_COST: Micros = 20;
+
+/// Refusing one check of a batch.
+const REFUSAL_COST: Micros = 2;
+
 /// Freezing, storing, copying or serving one slot.
 const SLOT_COST: Micros = 30;
 
@@ -30,6 +37,10 @@ pub(crate) struct Cpu {
     /// A turn is never interrupted, so this can exceed the quota. Later periods then pay for it.
     used: Micros,
     next_period_at: Millis,
+    /// The true time that a microsecond of CPU time takes. By default, it takes none.
+    slowdown: u64,
+    /// When the work so far ends, in microseconds of true time.
+    busy_until: Micros,
 }
 
 impl Cpu {
@@ -39,15 +50,23 @@ impl Cpu {
         if quota == self.quota {
             return;
         }
-        *self = Self {
-            quota,
-            used: 0,
-            next_period_at: now() + rand::random_range(1..=PERIOD),
-        };
+        self.quota = quota;
+        self.used = 0;
+        self.next_period_at = now() + rand::random_range(1..=PERIOD);
     }
 
-    pub(crate) const fn charge(&mut self, cost: Micros) {
+    pub(crate) const fn set_slowdown(&mut self, slowdown: u64) {
+        self.slowdown = slowdown;
+    }
+
+    pub(crate) fn charge(&mut self, cost: Micros) {
         self.used += cost;
+        self.busy_until = self.busy_until.max(now() * 1000) + cost * self.slowdown;
+    }
+
+    /// When a slow core finishes the work so far.
+    pub(crate) const fn busy_until(&self) -> Millis {
+        self.busy_until / 1000
     }
 
     /// Whether the process must miss its turn.
@@ -75,4 +94,9 @@ pub(crate) fn effect_cost(effect: &ConsensusEffect) -> Micros {
         _ => 0,
     };
     SLOT_COST * slots as Micros
+}
+
+/// The cost of checks, beyond their packets and disk accesses.
+pub(crate) const fn admission_cost(event: &AdmissionEvent) -> Micros {
+    CHECK_COST * event.admitted as Micros + REFUSAL_COST * event.refused as Micros
 }

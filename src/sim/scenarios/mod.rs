@@ -8,6 +8,7 @@
 //! | [`burst`] | more checks than a node's queues hold |
 //! | [`catch_up`] | the bytes transferred to a replica that was briefly away |
 //! | [`control_plane`] | how nodes that are not neighbours learn of failures and changes |
+//! | [`flood`] | more checks than the nodes can decide, and half as many |
 //! | [`forming`] | how many rounds a new cluster needs |
 //! | [`large_cluster`] | one client of 256 stub nodes |
 //! | [`new_policy`] | clients that use a change of the policies at once |
@@ -25,6 +26,7 @@ pub(crate) mod backup;
 pub(crate) mod burst;
 pub(crate) mod catch_up;
 pub(crate) mod control_plane;
+pub(crate) mod flood;
 pub(crate) mod forming;
 pub(crate) mod large_cluster;
 pub(crate) mod new_policy;

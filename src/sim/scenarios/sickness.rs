@@ -154,6 +154,20 @@ pub(crate) fn run(nodes: u8, sickness: Sickness, degree: Degree, spread: Spread)
         }
         (Spread::SecondStop, _) => second_loss(&mut trial, |world| world.terminate(SECOND_VICTIM)),
     }
+    if spread != Spread::One {
+        trial.expect_failed_percent(max_failed_percent(degree));
+        trial.expect_recovery();
+    }
+}
+
+/// The share of the checks that may fail while no hand-off can take the sickness out of their way.
+const fn max_failed_percent(degree: Degree) -> usize {
+    match degree {
+        Degree::Mild => 0,
+        Degree::Moderate => 20,
+        // All nodes may then be too slow for any check, so only their recovery is certain.
+        Degree::Severe | Degree::Extreme | Degree::Intermittent => 100,
+    }
 }
 
 fn mild(trial: &mut Trial) {
@@ -360,6 +374,24 @@ impl Trial {
         let mut disturbed = checks.iter().filter(|check| check.is_disturbed());
         if let Some(check) = disturbed.find(|check| span.contains(&check.started)) {
             violation("availability", format!("{check:?}"));
+        }
+    }
+
+    fn expect_failed_percent(&self, most: usize) {
+        let failed = self.failed_checks();
+        if 100 * failed > most * self.checks.borrow().len() {
+            violation("availability", format!("{failed} checks have failed"));
+        }
+    }
+
+    /// Cures all nodes, and expects that no check fails after the [`GRACE`].
+    fn expect_recovery(&mut self) {
+        self.run_for(GRACE, |_, _| false);
+        self.checks.borrow_mut().clear();
+        self.run_for(5 * SECOND, |_, _| false);
+        self.expect_failed_percent(0);
+        if self.checks.borrow().is_empty() {
+            violation("liveness", "no check ends after the cure");
         }
     }
 

@@ -192,6 +192,21 @@ mod sickness {
     }
 }
 
+/// More checks than the nodes can decide, and half as many.
+mod flood {
+    runs! {
+        half_again: "--flood 150",
+        twice: "--flood 200",
+        four_times: "--flood 400",
+        half_again_for_one_key: "--flood 150 --with hot-key,long",
+        twice_for_one_key: "--flood 200 --with hot-key",
+        four_times_for_one_key: "--flood 400 --with hot-key",
+        a_node_dies: "--flood 200 --with death,long",
+        half: "--flood 50 --with death",
+        half_across_zones: "--flood 50 --with zones-and-fsync,death",
+    }
+}
+
 mod forming {
     runs! {
         three_nodes: "--scenario forming",
