@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use ratelimit_algorithm::slot_to_real_ms;
+use ratelimit_config::AfterPowerLoss;
 use ratelimit_core::policy::{Durability, LimitKind, Policy, PolicySet};
 use ratelimit_core::protocol::admin::{HotKeys, KeyInspection, NodeDenials, PolicySummary};
 use ratelimit_core::protocol::client::{
@@ -78,6 +79,7 @@ pub struct Engine {
     disk_space: DiskSpaceMonitor,
     stored_acceptor_states: Vec<(Slot, Vec<u8>)>,
     incomplete_slots: IncompleteSlots,
+    after_power_loss: AfterPowerLoss,
 }
 
 impl Engine {
@@ -144,6 +146,7 @@ impl Engine {
             load: LoadMeter::default(),
             stored_acceptor_states: recovered.acceptor_states,
             incomplete_slots: recovered.incomplete_slots,
+            after_power_loss: options.after_power_loss,
         };
 
         engine.activate_policies(policies)?;
@@ -473,6 +476,11 @@ impl Engine {
     /// [`Engine::clear_incomplete_slots`].
     pub const fn incomplete_slots(&self) -> &IncompleteSlots {
         &self.incomplete_slots
+    }
+
+    /// Whether a copy that a power loss has truncated may be served without a quarantine.
+    pub fn accepts_truncated_data(&self) -> bool {
+        self.after_power_loss == AfterPowerLoss::Accept
     }
 
     /// Removes the stored list of incomplete slots, once their acceptor states record the loss.

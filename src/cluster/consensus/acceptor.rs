@@ -14,7 +14,6 @@ use super::context::RoleContext;
 use super::event::TaskId;
 use super::ignored::IgnoreReason;
 use super::message::{ConsensusMessage, PromisedData, Proposal, SlotPromise, SlotRejection};
-use super::slot_table::SlotTable;
 use super::state::is_well_formed;
 
 /// Maximum replies waiting for the disk. Further requests are dropped, and their senders retry.
@@ -137,7 +136,7 @@ impl Acceptor {
         for reply in self.pending.extract_if(.., is_ready) {
             let to = reply.to;
             let is_empty = reply.granted.is_empty() && reply.rejected.is_empty();
-            let message = reply.into_message(cx.slots());
+            let message = reply.into_message(cx);
             if to == cx.me() {
                 local.push(message);
             } else if !is_empty {
@@ -190,7 +189,8 @@ impl PendingReply {
         }
     }
 
-    fn into_message(mut self, table: &SlotTable) -> ConsensusMessage {
+    fn into_message(mut self, cx: &RoleContext) -> ConsensusMessage {
+        let table = cx.slots();
         let ballot = self.ballot;
         match self.kind {
             ReplyKind::Accepted => ConsensusMessage::Accepted {
@@ -202,7 +202,7 @@ impl PendingReply {
                 let mut slots = Vec::with_capacity(self.granted.len());
                 for slot in self.granted.iter() {
                     if table.state(slot).promised == ballot {
-                        slots.push(self.promise(table, slot));
+                        slots.push(self.promise(cx, slot));
                     } else {
                         // A higher ballot was promised while the write was in progress.
                         self.rejected.push(table.rejection(slot));
@@ -217,13 +217,17 @@ impl PendingReply {
         }
     }
 
-    fn promise(&self, table: &SlotTable, slot: Slot) -> SlotPromise {
-        let state = table.state(slot);
+    fn promise(&self, cx: &RoleContext, slot: Slot) -> SlotPromise {
+        let state = cx.slots().state(slot);
         let frozen = self.frozen.get(&slot);
         let data = match frozen.map(|frozen| frozen.position) {
             Some(position) if state.is_complete() => PromisedData::Complete(position),
             Some(position) if state.has_data() && position != Position::default() => {
-                PromisedData::Truncated(position)
+                if cx.config().accepts_truncated_data {
+                    PromisedData::Truncated(position)
+                } else {
+                    PromisedData::Distrusted(position)
+                }
             }
             // The freeze has not reported the slot, or nothing usable is left of its data.
             Some(_) | None => PromisedData::Invalid,

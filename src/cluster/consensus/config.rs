@@ -68,6 +68,9 @@ pub(crate) struct ConsensusConfig {
     pub(crate) max_concurrent_catch_ups: usize,
     /// Interval between anti-entropy digests. Each goes to one peer.
     pub(crate) digest_interval: Duration,
+    /// Whether this node's truncated data may be served without a quarantine, as its setting
+    /// `after_power_loss` says.
+    pub(crate) accepts_truncated_data: bool,
 }
 
 impl Default for ConsensusConfig {
@@ -97,6 +100,7 @@ impl Default for ConsensusConfig {
             max_catch_up_slots: 128,
             max_concurrent_catch_ups: 4,
             digest_interval: Duration::from_secs(1),
+            accepts_truncated_data: true,
         }
     }
 }

@@ -188,6 +188,9 @@ pub enum PromisedData {
     Truncated(Position),
     /// Nothing is missing.
     Complete(Position),
+    /// Truncated, on a node that demands a quarantine for that. It counts towards no quorum, but it
+    /// has all that the node had synced, so a quarantined slot may restart from it.
+    Distrusted(Position),
 }
 
 impl SlotPromise {
@@ -197,14 +200,19 @@ impl SlotPromise {
 
     /// Whether the data is complete or truncated.
     pub const fn has_data(&self) -> bool {
-        !matches!(self.data, PromisedData::Invalid)
+        matches!(
+            self.data,
+            PromisedData::Complete(_) | PromisedData::Truncated(_)
+        )
     }
 
     /// The position of the data. Invalid data ranks below all other.
     pub fn position(&self) -> Position {
         match self.data {
             PromisedData::Invalid => Position::default(),
-            PromisedData::Truncated(position) | PromisedData::Complete(position) => position,
+            PromisedData::Distrusted(position)
+            | PromisedData::Truncated(position)
+            | PromisedData::Complete(position) => position,
         }
     }
 }

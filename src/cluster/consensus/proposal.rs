@@ -23,7 +23,7 @@ use ratelimit_engine::slots::SlotSource;
 use super::context::RoleContext;
 use super::event::{FetchedSlot, TaskId};
 use super::ignored::IgnoreReason;
-use super::message::{Proposal, SlotPromise};
+use super::message::{PromisedData, Proposal, SlotPromise};
 use super::state::{Completeness, is_well_formed, same_nodes};
 
 /// Why this node proposes itself as the owner.
@@ -207,7 +207,9 @@ fn evaluate_promises(
     let newest = usable().map(|(_, promise)| promise.position()).max();
     let Some(position) = newest.filter(|_| usable().count() >= quorum) else {
         let clock = from_acceptors().map(|(_, promise)| promise.clock).max();
-        let survivor = usable().max_by_key(|(node, promise)| (promise.position(), *node == me));
+        let survivor = from_acceptors()
+            .filter(|(_, promise)| promise.data != PromisedData::Invalid)
+            .max_by_key(|(node, promise)| (promise.position(), *node == me));
         return PrepareResult::DataLost {
             survivor: survivor.map(|(node, promise)| (*node, promise.position())),
             clock: clock.unwrap_or(SlotTime::ZERO),
@@ -868,8 +870,8 @@ impl SlotProposal {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::consensus::Vote;
     use crate::consensus::tests::{epoch, node, slot};
-    use crate::consensus::{PromisedData, Vote};
 
     fn config(version: u64, epoch: Epoch) -> SlotConfig {
         SlotConfig {
@@ -897,6 +899,13 @@ mod tests {
     fn truncated(promise: &SlotPromise) -> SlotPromise {
         SlotPromise {
             data: PromisedData::Truncated(promise.position()),
+            ..*promise
+        }
+    }
+
+    fn distrusted(promise: &SlotPromise) -> SlotPromise {
+        SlotPromise {
+            data: PromisedData::Distrusted(promise.position()),
             ..*promise
         }
     }
@@ -991,6 +1000,8 @@ mod tests {
             ("local truncated data counts too",
                 vec![(1, truncated(&newest)), (2, damaged(&newest)), (3, promise(9, 3, 60))], local(70)),
             ("data is lost if no quorum has any", vec![(1, damaged(&newest)), (2, damaged(&newest)), (3, newest)], lost(3, 70)),
+            ("the survivor is the longest copy, even if it is distrusted",
+                vec![(1, promise(9, 2, 50)), (2, distrusted(&newest)), (3, distrusted(&promise(9, 3, 60)))], lost(2, 70)),
             ("an accepted proposal is finished", vec![(1, newest), (2, with_accepted(&newest, 11, 6))],
                 Finish(config(6, epoch(11, 2)))),
             ("the highest accepted ballot wins", vec![(1, with_accepted(&newest, 12, 6)), (2, with_accepted(&newest, 11, 6))],

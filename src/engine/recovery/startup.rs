@@ -118,7 +118,7 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
     if options.can_rejoin && held.are_all_replicated() {
         ensure_undamaged(&*store, &report)?;
     }
-    let incomplete_slots = held.find_incomplete(&*store, &report, options.after_power_loss)?;
+    let incomplete_slots = held.find_incomplete(&*store, &report)?;
 
     let quorum = Arc::new((hooks.new_quorum)(info.node, &table.replicated_slots));
     let source = WalSource::new(Arc::clone(&table), slot_clock, Arc::<Q>::clone(&quorum));

@@ -171,13 +171,8 @@ impl History {
     /// It is not enough that a node has declared a slot lost, because the node may be wrong. The
     /// faults must also have been able to leave a slot without a quorum of good copies.
     pub(super) fn may_have_lost_override(&self, requested: Millis) -> bool {
-        let mut bad_copies = self.bad_disks.clone();
-        if self.quarantines {
-            // With this setting, a node does not trust its copies after a power loss.
-            bad_copies.extend(self.lost_writes.iter().map(|(machine, _)| machine));
-        }
         let is_replicated = self.was_replicated && !self.was_unreplicated;
-        let has_good_quorum = is_replicated && bad_copies.len() < 2;
+        let has_good_quorum = is_replicated && self.bad_disks.len() < 2;
         !has_good_quorum && self.last_slot_lost >= Some(requested)
     }
 

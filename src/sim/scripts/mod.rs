@@ -100,6 +100,8 @@ pub(crate) enum Script {
     KilledCatalogOwner,
     /// The catalog's slot is lost for good; use one replica
     LostCatalog,
+    /// One node misses changes of the policies, and the others lose power and demand a quarantine
+    StaleSurvivor,
 }
 
 impl Script {
@@ -108,7 +110,7 @@ impl Script {
             Self::StoppedPartner => 2,
             _ => nodes,
         };
-        let quarantines = self == Self::MovedQuarantine;
+        let quarantines = matches!(self, Self::MovedQuarantine | Self::StaleSurvivor);
         let mut world = World::start(nodes, &windows::policy_file(), move |options| {
             options.cluster.replicas = replicas;
             if matches!(self, Self::DelayedSnapshot | Self::DelayedCommits) {
@@ -161,6 +163,7 @@ impl Script {
             Self::IsolatedCatalogOwner => policies::isolated_owner(&mut world),
             Self::KilledCatalogOwner => policies::killed_writer(&mut world),
             Self::LostCatalog => policies::lost_slot(&mut world),
+            Self::StaleSurvivor => policies::stale_survivor(&mut world),
         }
 
         for id in world.machines() {

@@ -336,6 +336,7 @@ mod policy_changes {
         isolated_owner: "--script isolated-catalog-owner",
         killed_owner: "--script killed-catalog-owner",
         lost_slot: "--script lost-catalog --replicas 1",
+        stale_survivor: "--script stale-survivor",
         new_policy: "--scenario new-policy --slots 16",
         new_policy_with_one_replica: "--scenario new-policy --slots 16 --replicas 1",
     }

@@ -247,3 +247,19 @@ pub(crate) fn lost_slot(world: &mut World) {
     let third = replace(world, others[0], &second).expect("the slot has been reinitialized");
     assert_eq!(third.version, 3);
 }
+
+/// Only the stale node trusts its copy of the slot, but the others still have all that they synced.
+pub(crate) fn stale_survivor(world: &mut World) {
+    let (owner, others) = owner_and_others(world);
+    world.crash(others[0], Crash::Kill);
+    let writers = PolicyWriters::start(world, false);
+    world.run_for(3 * SECOND);
+
+    world.crash(owner, Crash::PowerLoss);
+    world.crash(others[1], Crash::PowerLoss);
+    for id in world.machines() {
+        world.start_node(id);
+    }
+    world.run_for(2 * SECOND);
+    writers.finish(world);
+}

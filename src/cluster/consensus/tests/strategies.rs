@@ -53,6 +53,7 @@ fn promised_data() -> impl Strategy<Value = PromisedData> {
     let position = || (any_epoch(), 0u64..9).prop_map(|(epoch, index)| Position { epoch, index });
     prop_oneof![
         1 => Just(PromisedData::Invalid),
+        1 => position().prop_map(PromisedData::Distrusted),
         2 => position().prop_map(PromisedData::Truncated),
         3 => position().prop_map(PromisedData::Complete),
     ]

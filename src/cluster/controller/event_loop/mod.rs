@@ -162,12 +162,12 @@ impl Controller {
             .listener()
             .set_replication_handler(streams.acceptor());
 
-        let consensus = Consensus::new(
-            info.node,
-            acceptor_states,
-            ConsensusConfig::default(),
-            rand::random(),
-        );
+        let consensus_config = ConsensusConfig {
+            accepts_truncated_data: engine.accepts_truncated_data(),
+            ..ConsensusConfig::default()
+        };
+        let consensus =
+            Consensus::new(info.node, acceptor_states, consensus_config, rand::random());
         forwarder.apply(&consensus.chosen_records());
         let swim = Swim::new(local.identity, rand::random());
 

@@ -7,9 +7,8 @@
 //! startup erases the evidence of the loss.
 //!
 //! After a power loss a copy is merely *truncated*: it lacks only commits that were not synced. It
-//! can still be used if no quorum has a better one, unless `after_power_loss` demands a quarantine.
+//! can still be used if no quorum has a better one.
 
-use ratelimit_config::AfterPowerLoss;
 use ratelimit_core::types::{Epoch, NodeId, SLOT_COUNT, Slot, SlotSet};
 
 use crate::storage::recovery::RecoveryReport;
@@ -141,11 +140,9 @@ impl HeldSlots {
         &self,
         store: &dyn Store,
         report: &RecoveryReport,
-        after_power_loss: AfterPowerLoss,
     ) -> Result<IncompleteSlots, StoreError> {
         let previous = IncompleteSlots::decode(&store.meta(META_KEY)?.unwrap_or_default());
         let lost_power = report.may_have_lost_power();
-        let accept_truncated = !lost_power || after_power_loss == AfterPowerLoss::Accept;
 
         let mut slots = SlotSet::EMPTY;
         let mut truncated = SlotSet::EMPTY;
@@ -157,7 +154,7 @@ impl HeldSlots {
             }
             slots.insert(slot);
             let was_usable = !was_incomplete || previous.truncated.contains(slot);
-            if was_usable && !damaged && accept_truncated {
+            if was_usable && !damaged {
                 truncated.insert(slot);
             }
         }

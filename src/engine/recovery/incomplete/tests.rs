@@ -1,3 +1,4 @@
+use ratelimit_config::AfterPowerLoss;
 use ratelimit_core::types::StateId;
 use ratelimit_golden::assert_golden;
 
@@ -74,29 +75,26 @@ async fn incomplete_slots_are_reported_until_they_are_cleared() {
         rebooted: true,
         ..intact()
     };
-    let accept = AfterPowerLoss::Accept;
-    let quarantine = AfterPowerLoss::Quarantine;
-    // Recovery report, `after_power_loss`, incomplete slots, truncated slots.
+    // Recovery report, incomplete slots, truncated slots.
     #[rustfmt::skip]
-    let cases: [(RecoveryReport, AfterPowerLoss, &[u16], &[u16]); 9] = [
-        (intact(), accept, &[], &[]),
-        (RecoveryReport { unclean: true, ..intact() }, accept, &[], &[]),
-        (lost_power.clone(), accept, &[5, 6, 7], &[5, 6, 7]),
-        (lost_power.clone(), quarantine, &[5, 6, 7], &[]),
-        (RecoveryReport { lost_commits: Some(CommitLoss::LogDamaged), ..intact() }, accept, &[5, 6, 7], &[]),
-        (RecoveryReport { bad_rows: vec![id(6), id(9)], ..intact() }, accept, &[6], &[]),
-        (RecoveryReport { bad_rows: vec![id(6)], ..lost_power }, accept, &[5, 6, 7], &[5, 7]),
-        (RecoveryReport { unreadable: Some(IdGap { after: Some(id(6)), before: Some(id(6)) }), ..intact() }, accept, &[6], &[]),
-        (RecoveryReport { unreadable: Some(IdGap { after: None, before: Some(id(6)) }), ..intact() }, accept, &[5, 6], &[]),
+    let cases: [(RecoveryReport, &[u16], &[u16]); 8] = [
+        (intact(), &[], &[]),
+        (RecoveryReport { unclean: true, ..intact() }, &[], &[]),
+        (lost_power.clone(), &[5, 6, 7], &[5, 6, 7]),
+        (RecoveryReport { lost_commits: Some(CommitLoss::LogDamaged), ..intact() }, &[5, 6, 7], &[]),
+        (RecoveryReport { bad_rows: vec![id(6), id(9)], ..intact() }, &[6], &[]),
+        (RecoveryReport { bad_rows: vec![id(6)], ..lost_power }, &[5, 6, 7], &[5, 7]),
+        (RecoveryReport { unreadable: Some(IdGap { after: Some(id(6)), before: Some(id(6)) }), ..intact() }, &[6], &[]),
+        (RecoveryReport { unreadable: Some(IdGap { after: None, before: Some(id(6)) }), ..intact() }, &[5, 6], &[]),
     ];
-    for (report, after_power_loss, slots, truncated) in cases {
+    for (report, slots, truncated) in cases {
         let set = |numbers: &[u16]| numbers.iter().map(|n| slot(*n)).collect();
         let expected = IncompleteSlots {
             slots: set(slots),
             truncated: set(truncated),
         };
         let found = |report: &RecoveryReport| {
-            let found = held.find_incomplete(&**engine.store(), report, after_power_loss);
+            let found = held.find_incomplete(&**engine.store(), report);
             found.unwrap()
         };
         assert_eq!(found(&report), expected, "{report:?}");
