@@ -26,7 +26,11 @@ use crate::time::{Millis, SECOND, now, sleep};
 use crate::world::World;
 
 /// The cluster then decides about 4,000 checks a second.
-const SLOWDOWN: u64 = 12;
+const FLOOD_SLOWDOWN: u64 = 12;
+
+/// At half of the capacity, checks arrive singly. A core as slow as that of a flood would spend most
+/// of its time on their packets, and so be overloaded after all.
+const CALM_SLOWDOWN: u64 = 4;
 
 /// Enough to keep the nodes busy.
 const CAPACITY_CALLERS: usize = 450;
@@ -174,8 +178,14 @@ pub(crate) fn run(percent: u64, circumstances: &[Circumstance]) {
         (None, OnUnavailable::Error)
     };
     let flooder = Sender::new(&mut world, Caller::Flooder, fallback);
+    let is_calm = percent <= 50;
+    let slowdown = if is_calm {
+        CALM_SLOWDOWN
+    } else {
+        FLOOD_SLOWDOWN
+    };
     for id in world.machines() {
-        world.machine(id).set_cpu_slowdown(SLOWDOWN);
+        world.machine(id).set_cpu_slowdown(slowdown);
     }
     let capacity = measure_capacity(&mut world, &flooder, hot_key);
 
@@ -211,14 +221,14 @@ pub(crate) fn run(percent: u64, circumstances: &[Circumstance]) {
     results.report();
     // In a flood, a failover can take so long that it is a real outage for the dead node's keys.
     let has_outage =
-        |check: &Check| percent > 50 && orphaned.contains(&world.slot_of(&check.key.to_string()));
+        |check: &Check| !is_calm && orphaned.contains(&world.slot_of(&check.key.to_string()));
     results.expect_limits_to_hold(has_outage);
     results.expect_recovery();
     if !has(Circumstance::Death) && world.reconfigurations() > reconfigurations {
         violation("stability", "load alone has moved a slot");
     }
 
-    if percent <= 50 {
+    if is_calm {
         results.expect_decided("at half of the capacity", |_| true);
     } else if has(Circumstance::Death) {
         results.expect_throughput(MIN_DECIDED_PERCENT_AFTER_DEATH);
