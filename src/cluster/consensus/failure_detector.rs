@@ -168,8 +168,17 @@ impl FailureDetector {
             cx.config().rank_delay
         };
         let turn = rank_delay + cx.config().transmission_allowance(slots().count());
+        // In a busy cluster, a failover can take longer than a turn. Preempting it just before its
+        // end would leave the slot without a quorum for seconds.
+        let turn_for = |slot, config| {
+            if is_failover_under_way(cx, slot, config) {
+                turn + cx.config().reply_timeout
+            } else {
+                turn
+            }
+        };
         slots()
-            .filter(|(_, config)| pre_vote.allows_failover(cx, config, turn))
+            .filter(|&(slot, config)| pre_vote.allows_failover(cx, config, turn_for(slot, config)))
             .map(|(slot, _)| slot)
             .collect()
     }
@@ -231,6 +240,12 @@ impl PreVote {
         }
         my_turn_at <= cx.now()
     }
+}
+
+/// Whether this node has promised the slot to another replica since `config` was chosen.
+fn is_failover_under_way(cx: &RoleContext, slot: Slot, config: &SlotConfig) -> bool {
+    let promised = cx.slots().state(slot).promised;
+    promised > config.epoch && ![cx.me(), config.owner].contains(&promised.node)
 }
 
 /// The connected peers whose votes count: the other replicas of the slots that this node could take

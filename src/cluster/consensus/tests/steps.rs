@@ -522,6 +522,44 @@ fn parts_are_installed_as_they_arrive_and_one_per_tick_after_a_hand_off() {
 }
 
 #[test]
+fn a_replica_waits_longer_for_a_failover_that_has_begun() {
+    let [owner, first, me] = [1, 2, 3].map(node);
+    let proposes_at_ms = |has_begun: bool| {
+        let mut state = AcceptorState::bootstrap(owner);
+        state.chosen.as_mut().unwrap().replicas = Replicas::from_nodes(&[owner, first, me]);
+        if has_begun {
+            state.promised = epoch(9, 2);
+        }
+        let mut consensus = Consensus::new(me, vec![Some(state)], ConsensusConfig::default(), 1);
+        let mut step = |ms: u64, event| consensus.step(MonoTime::from_ns(ms * 1_000_000), event);
+        let from_first = |message| ConsensusEvent::Received {
+            from: first,
+            message,
+        };
+        step(0, ConsensusEvent::Connected { peer: first });
+        step(0, from_first(ConsensusMessage::DigestAnswered));
+
+        let is_prepare = |effect: &ConsensusEffect| match effect {
+            ConsensusEffect::Send { message, .. } => {
+                matches!(message, ConsensusMessage::Prepare { .. })
+            }
+            _ => false,
+        };
+        let proposes = |&ms: &u64| {
+            let effects = step(ms, ConsensusEvent::Tick);
+            let vote = ConsensusMessage::PreVoteReply {
+                owner,
+                owner_alive: false,
+            };
+            step(ms, from_first(vote));
+            effects.iter().any(is_prepare)
+        };
+        (0..10_000).step_by(100).find(proposes).unwrap()
+    };
+    assert_eq!(proposes_at_ms(true), proposes_at_ms(false) + 2000);
+}
+
+#[test]
 fn an_abandoned_catch_up_does_not_replace_a_newer_one() {
     let (mut world, _) = settled(2);
     world.target(&[0], 2);
