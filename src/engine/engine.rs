@@ -686,8 +686,8 @@ impl GrantTracker for Engine {
         self.quorum.commits_needed_from(replica, barriers)
     }
 
-    fn is_overloaded(&self) -> bool {
-        self.load.is_overloaded(mono_now())
+    fn is_busy(&self) -> bool {
+        self.load.is_busy(mono_now())
     }
 
     fn record_replaced_grant(&self, failed_open: bool) {

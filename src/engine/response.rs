@@ -136,8 +136,8 @@ pub trait GrantTracker: Send + Sync {
         None
     }
 
-    /// Whether the node is shedding load, which explains why a commit or a response is late.
-    fn is_overloaded(&self) -> bool {
+    /// Whether the node's load explains why a commit or a response is late.
+    fn is_busy(&self) -> bool {
         false
     }
 
@@ -279,9 +279,9 @@ impl PendingDecision {
         };
         // If the policy fails open, even a denial becomes a degraded grant once its commit is in
         // doubt or has failed. A commit that is merely slow must not do that, or a burst would lift
-        // the limit. During an overload, it is no outage for a grant either.
+        // the limit. On a busy node, it is no outage for a grant either.
         let is_merely_slow =
-            status == CommitStatus::Pending && (!decision.allowed || tracker.is_overloaded());
+            status == CommitStatus::Pending && (!decision.allowed || tracker.is_busy());
         let fails_open = barrier.fails_open && !is_merely_slow;
         tracker.record_replaced_grant(fails_open);
         self.decision = if fails_open {

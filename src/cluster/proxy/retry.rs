@@ -679,7 +679,7 @@ impl RetryLoop {
             self.forwarder.has_responded_within(owner, waited / 2)
         };
         let unanswered = destination.remote().zip(job.unanswered_since);
-        self.local.limiter().is_overloaded() || unanswered.is_some_and(is_answering_others)
+        self.local.limiter().is_busy() || unanswered.is_some_and(is_answering_others)
     }
 
     fn give_up<R: Request>(&self, job: &Job<R>) -> Vec<(usize, Result<R::Response, WireError>)> {

@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use ratelimit_core::types::MonoTime;
 
-/// A node still counts as overloaded for this long after it has shed a check, because the checks that
-/// it has admitted may be late.
-const OVERLOAD_MEMORY: Duration = Duration::from_secs(1);
+/// A node still counts as overloaded or busy for this long afterwards, because the checks that it has
+/// admitted may be late.
+const MEMORY: Duration = Duration::from_secs(1);
 
 /// The recent load on all workers.
 #[derive(Debug, Default)]
 pub struct LoadMeter {
     offered: AtomicUsize,
     overloaded_until_ns: AtomicU64,
+    busy_until_ns: AtomicU64,
 }
 
 impl LoadMeter {
@@ -30,7 +31,7 @@ impl LoadMeter {
 
     /// Records that a worker has refused checks because it could not finish them in time.
     pub fn record_shedding(&self, now: MonoTime) {
-        let until = now.plus(OVERLOAD_MEMORY);
+        let until = now.plus(MEMORY);
         self.overloaded_until_ns
             .store(until.as_ns(), Ordering::Relaxed);
     }
@@ -38,5 +39,19 @@ impl LoadMeter {
     /// Whether a worker has shed checks within the last second.
     pub fn is_overloaded(&self, now: MonoTime) -> bool {
         now.as_ns() < self.overloaded_until_ns.load(Ordering::Relaxed)
+    }
+
+    /// Records that a worker's checks have had to wait long for the CPU.
+    pub fn record_slow_round(&self, now: MonoTime) {
+        let until = now.plus(MEMORY);
+        self.busy_until_ns.store(until.as_ns(), Ordering::Relaxed);
+    }
+
+    /// Whether a worker has shed checks, or has had a slow round, within the last second.
+    ///
+    /// A node can be late without shedding anything: if every round takes 80 ms, a commit that needs
+    /// a dozen rounds to get through the queues of two nodes takes a second.
+    pub fn is_busy(&self, now: MonoTime) -> bool {
+        self.is_overloaded(now) || now.as_ns() < self.busy_until_ns.load(Ordering::Relaxed)
     }
 }

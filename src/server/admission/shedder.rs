@@ -52,6 +52,9 @@ const MIN_TARGET: Duration = Duration::from_millis(100);
 /// Pings wait for the worker too.
 const MAX_TARGET: Duration = Duration::from_millis(250);
 
+/// A worker that has time to spare gets through its queue far sooner.
+const SLOW_ROUND: Duration = Duration::from_millis(25);
+
 /// How long a budget outlasts the last round that has needed it.
 const BUDGET_LIFETIME: Duration = Duration::from_secs(1);
 
@@ -162,6 +165,12 @@ impl LoadShedder {
     /// Whether the round waits for its marker, which must then call [`end_round`](Self::end_round).
     pub(crate) const fn awaits_marker(&self) -> bool {
         self.round.marked_at.is_some()
+    }
+
+    /// Whether the last round's delay shows that the worker has no time to spare. It may still be
+    /// below the target.
+    pub(crate) fn was_round_slow(&self) -> bool {
+        self.previous_delay > SLOW_ROUND
     }
 
     /// Returns whether the checks may start.
@@ -315,6 +324,19 @@ mod tests {
             assert!(new.admitted / 10 >= ideal * 9 / 10, "{factor}: {new:?}");
             assert!(worker.last_round < 2 * MIN_TARGET, "{factor}");
         }
+    }
+
+    #[test]
+    fn rounds_are_slow_before_anything_is_refused() {
+        let mut worker = Worker::default();
+        worker.run(1, CAPACITY / 2, &[Priority::New]);
+        assert!(!worker.shedder.was_round_slow());
+
+        // At exactly the capacity, this backlog neither grows nor shrinks.
+        worker.last_round = Duration::from_millis(60);
+        let counts = worker.run(1, CAPACITY, &[Priority::New]);
+        assert_eq!(counts[Priority::New as usize].refused, 0);
+        assert!(worker.shedder.was_round_slow());
     }
 
     #[test]

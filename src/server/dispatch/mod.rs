@@ -183,9 +183,9 @@ impl Dispatcher {
         self.inner.shedding.is_hot(check)
     }
 
-    /// Whether a worker has recently shed checks.
-    pub(crate) fn is_overloaded(&self) -> bool {
-        self.backend().grants().is_overloaded()
+    /// Whether the node's load explains why a request is late.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.backend().grants().is_busy()
     }
 
     /// Returns the results of `checks` that were not admitted because of `error`.

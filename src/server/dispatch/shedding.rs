@@ -80,9 +80,19 @@ impl Shedding {
             worker.queue_marker.notified().await;
             // So that the delay includes the work that goes first, and the requests that it delays.
             yield_now().await;
-            let checks = worker.state.lock().shedder.end_round((self.clock)());
-            self.engine.enter(|it| it.load().record_offered(checks));
+            self.end_round(&mut worker.state.lock().shedder);
         }
+    }
+
+    fn end_round(&self, shedder: &mut LoadShedder) {
+        let now = (self.clock)();
+        let checks = shedder.end_round(now);
+        self.engine.enter(|engine| {
+            engine.load().record_offered(checks);
+            if shedder.was_round_slow() {
+                engine.load().record_slow_round(now);
+            }
+        });
     }
 
     /// Offers `checks` to the current worker, and returns those that it refuses, in order. `terms`

@@ -177,8 +177,8 @@ impl GrantTracker for Guarded<Engine> {
         self.enter(|engine| engine.commits_needed_from(replica, barriers))
     }
 
-    fn is_overloaded(&self) -> bool {
-        self.enter(|engine| engine.is_overloaded())
+    fn is_busy(&self) -> bool {
+        self.enter(|engine| engine.is_busy())
     }
 
     fn record_replaced_grant(&self, failed_open: bool) {

@@ -13,7 +13,7 @@ use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::frame::{FrameBuffer, decode};
 use ratelimit_core::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, ReplicaFrame, SlotClock};
 use ratelimit_core::types::NodeId;
-use ratelimit_engine::GrantTracker as _;
+use ratelimit_engine::clock;
 use ratelimit_engine::storage::store::StoreOp;
 use ratelimit_transport::{CloseCode, PING_INTERVAL, PingOutcome, Pinger};
 use tokio::sync::Notify;
@@ -137,7 +137,7 @@ impl ReplicationSender {
 
             if is_responsive {
                 // An overload's slow echoes would go on delaying a failover long after it has ended.
-                let is_overloaded = self.shared.engine.is_overloaded();
+                let is_overloaded = self.shared.engine.load().is_overloaded(clock::mono_now());
                 if was_overloaded && !is_overloaded {
                     pinger = Pinger::new(connection);
                 }
