@@ -22,7 +22,7 @@ from harness import (
     PROGRAMS, RAW_RESULTS, ROOT, BenchError, describe_machine, release_binaries, run,
     write_raw_results,
 )  # fmt: skip
-from workloads import SUITES
+from workloads import SUITES, with_baseline
 
 ALTERNATIVES = {
     "redis": install.redis,
@@ -49,6 +49,7 @@ def parse_arguments():
     add("--quick", action="store_true", help="one short round, to see that everything works")
     add("--out", **path, metavar="DIR", help="default: benches/results; for a partial run, target/bench")
     add("--binaries", metavar="DIR", help="use ratelimitd and ratelimitctl from DIR; do not build")
+    add("--baseline", **path, metavar="DIR", help="also measure the binaries in DIR, and compare")
     add("--programs", **path, metavar="DIR", default=PROGRAMS,
         help="where the alternatives are installed; default: target/bench-programs")
     for name in ALTERNATIVES:
@@ -66,8 +67,10 @@ def parse_arguments():
         if name not in workloads:
             parser.error(f"the suite `{arguments.suite}` has no {name}, only: {', '.join(workloads)}")
     arguments.workloads = [workloads[name] for name in arguments.only or workloads]
+    if arguments.baseline:
+        arguments.workloads = [with_baseline(workload) for workload in arguments.workloads]
 
-    is_partial = arguments.quick or arguments.only
+    is_partial = arguments.quick or arguments.only or arguments.baseline
     arguments.out = arguments.out or ROOT / ("target/bench" if is_partial else "benches/results")
     arguments.seconds = arguments.seconds or (0.5 if arguments.quick else suite.seconds)
     arguments.rounds = arguments.rounds or (1 if arguments.quick else None)
@@ -87,6 +90,8 @@ def find_programs(arguments):
     """Installs what the workloads need. Returns the programs, and why any others are missing."""
     binaries = release_binaries(arguments.binaries)
     programs = {name: binaries / name for name in ("ratelimitd", "ratelimitctl")}
+    if arguments.baseline:
+        programs["baseline"] = arguments.baseline / "ratelimitd"
     for path in programs.values():
         if not path.exists():
             raise BenchError(f"{path} does not exist")
@@ -116,7 +121,7 @@ def version(program):
 
 
 def describe_run(arguments, programs, missing):
-    servers = ["ratelimitd", *ALTERNATIVES]
+    servers = ["ratelimitd", "baseline", *ALTERNATIVES]
     versions = {name: version(programs[name]) for name in servers if name in programs}
     with contextlib.suppress(BenchError):
         commit = run("git", "describe", "--always", "--dirty", cwd=programs["ratelimitd"].parent)
@@ -147,7 +152,7 @@ def run_round(arguments, programs, results):
                 report = {"failure": str(error)}
                 outcome = f"FAILED: {error}"
             reports[system.name].append(report)
-            print(f"round {number}  {workload.name:22} {system.name:34} {outcome}", file=sys.stderr)
+            print(f"round {number}  {workload.name:22} {system.name:44} {outcome}", file=sys.stderr)
     results["rounds"] = number
 
 

@@ -11,7 +11,9 @@ import statistics
 import subprocess
 import tempfile
 import time
+import urllib.request
 from pathlib import Path
+from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
 RAW_RESULTS = ROOT / "target/bench"
@@ -85,6 +87,17 @@ def rss_bytes(pids):
     """Returns the resident memory of these processes."""
     pages = sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids)
     return pages * os.sysconf("SC_PAGE_SIZE")
+
+
+class Traffic(NamedTuple):
+    bytes: int
+    packets: int
+
+
+def loopback_traffic():
+    lines = (line.partition(":") for line in Path("/proc/net/dev").read_text().splitlines())
+    counters = next(counters.split() for name, _, counters in lines if name.strip() == "lo")
+    return Traffic(bytes=int(counters[0]), packets=int(counters[1]))
 
 
 def summarize(values):
@@ -248,6 +261,25 @@ class Cluster(Server):
         """Runs `ratelimitctl` against the cluster, and returns its JSON output."""
         connection = ("--endpoints", ",".join(self.addresses), "--certs", "certs", "-o", "json")
         return json.loads(self.run_ctl(*arguments, *connection, timeout=timeout))
+
+    @staticmethod
+    def metrics(address):
+        """Returns those metrics of the node at this HTTP address that have no labels."""
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(f"http://{address}/metrics", timeout=60) as response:
+            lines = response.read().decode().splitlines()
+        samples = (line.split() for line in lines if line.startswith("rate") and "{" not in line)
+        return {name.removeprefix("ratelimit_"): float(value) for name, value in samples}
+
+    @contextlib.contextmanager
+    def count_log_writes(self):
+        """Yields a function that returns how often the nodes have written to their logs since."""
+
+        def total():
+            return sum(self.metrics(address)["commits_total"] for address in self.http_addresses)
+
+        before = total()
+        yield lambda: total() - before
 
     def is_balanced(self):
         """Whether every node owns its share of the slots."""

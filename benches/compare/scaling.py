@@ -10,14 +10,12 @@ import signal
 import statistics
 import sys
 import time
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import NamedTuple
 
 import harness
 import install
-from harness import BenchError, Cluster, connect_tcp, format_summary
+from harness import BenchError, Cluster, connect_tcp, format_summary, loopback_traffic
 from systems import Http, Load
 
 # No check is denied, and no key expires during a run.
@@ -97,28 +95,13 @@ class Node(Cluster):
 
     def resident_metrics(self):
         """Returns the metrics without labels. Fails unless exactly the node's keys are in memory."""
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(f"http://{self.http_addresses[0]}/metrics", timeout=60) as response:
-            lines = response.read().decode().splitlines()
-        samples = (line.split() for line in lines if line.startswith("rate") and "{" not in line)
-        metrics = {name.removeprefix("ratelimit_"): float(value) for name, value in samples}
+        metrics = self.metrics(self.http_addresses[0])
         if metrics["keys"] != self.keys or metrics["evictions_total"]:
             raise BenchError(
                 f"the node holds {metrics['keys']:.0f} of {self.keys} keys in memory, "
                 f"and has evicted {metrics['evictions_total']:.0f}"
             )
         return metrics
-
-
-class Traffic(NamedTuple):
-    bytes: int
-    packets: int
-
-
-def loopback_traffic():
-    lines = (line.partition(":") for line in Path("/proc/net/dev").read_text().splitlines())
-    counters = next(counters.split() for name, _, counters in lines if name.strip() == "lo")
-    return Traffic(bytes=int(counters[0]), packets=int(counters[1]))
 
 
 def load(cluster, seconds, *arguments):

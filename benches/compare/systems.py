@@ -1,10 +1,13 @@
 """The systems under test: how to start each, send it a check, and generate load."""
 
+import contextlib
 import http.client
 import json
 import os
 from dataclasses import dataclass
+from pathlib import Path
 
+from counts import count_events
 from harness import HOST, BenchError, Cluster, Server, connect_tcp, free_ports, run
 
 HALF_OF_THE_CORES = max(1, len(os.sched_getaffinity(0)) // 2)
@@ -128,7 +131,7 @@ class Quic(Cluster, System):
     load_options = ()
 
     def __init__(self, programs, limit):
-        super().__init__(programs["ratelimitd"].parent, self.nodes, self.replicas, str(limit))
+        super().__init__(programs[self.program].parent, self.nodes, self.replicas, str(limit))
         self.programs = programs
         self.address = self.resp_addresses[0]
 
@@ -181,10 +184,11 @@ class ReplicatedRedisPort(RedisPort, ThreeReplicas):
 class Http(Cluster, TcpSystem):
     """Our HTTP API, without an SDK. A connection's checks in flight are sent as one request."""
 
+    program = "ratelimitd"
     protocol = "http"
 
     def __init__(self, programs, limit, nodes, replicas, options=()):
-        super().__init__(programs["ratelimitd"].parent, nodes, replicas, str(limit), options)
+        super().__init__(programs[self.program].parent, nodes, replicas, str(limit), options)
         self.programs = programs
 
     def load_addresses(self):
@@ -192,6 +196,16 @@ class Http(Cluster, TcpSystem):
 
     def request(self):
         return json.dumps({"checks": [{"policy": "load", "key": KEY}]}, separators=(",", ":"))
+
+
+class ReplicatedHttp(Http):
+    name = "ratelimitd, HTTP, 3 replicas"
+    definition = Quic.definition
+    durability = ThreeReplicas.durability
+    transport = "JSON, plain HTTP/1.1; two of three checks are forwarded to their owner"
+
+    def __init__(self, programs, limit):
+        super().__init__(programs, limit, nodes=3, replicas=3)
 
 
 class Redis(TcpSystem):
@@ -213,6 +227,23 @@ class Redis(TcpSystem):
             *("--io-threads", min(HALF_OF_THE_CORES, 8)),
             *options,
         )
+
+    @contextlib.contextmanager
+    def count_log_writes(self):
+        """Yields a function that returns how often the append-only files were written, or None."""
+        with contextlib.ExitStack() as stack:
+            counters = []
+            for pid in self.pids:
+                files = Path(f"/proc/{pid}/fd").iterdir()
+                log = next((file.name for file in files if file.resolve().suffix == ".aof"), None)
+                writes = count_events([pid], "syscalls:sys_enter_write", "--filter", f"fd == {log}")
+                counters.append(stack.enter_context(writes))
+
+            def total():
+                counts = [stop() for stop in counters]
+                return None if None in counts else sum(counts)
+
+            yield total
 
 
 class Increx(Redis):

@@ -2,8 +2,9 @@
 
 from statistics import median
 
+from counts import COUNTS
 from harness import format_summary
-from workloads import SUITES
+from workloads import SUITES, with_baseline
 
 UNITS = {
     "throughput": "checks/s",
@@ -49,6 +50,10 @@ def cells(kind, reports):
     def total(field):
         return sum(report[field] for report in reports)
 
+    def count(field):
+        known = [report[field] for report in reports if report[field] is not None]
+        return f"{median(known):.3g}" if known else "unknown"
+
     if kind == "failover":
         return {
             "longest wait, ms": summary(lambda r: r["longest_wait_ms"]),
@@ -70,10 +75,13 @@ def cells(kind, reports):
         }
     if kind == "latency":
         row["p50, µs"] = summary(lambda r: r["latency_us"]["p50"])
+    counts = {heading: count(field) for field, heading in COUNTS.items() if field in reports[0]}
+    if kind == "latency" or counts:
         row["p99, µs"] = summary(lambda r: r["latency_us"]["p99"])
     return row | {
         "server CPU per check, ns": summary(lambda r: r["server_cpu_ns"]),
         "client CPU, ns": f"{median(r['client_cpu_ns'] for r in reports):,.0f}",
+        **counts,
         "granted": granted,
         "failed or not sent": f"{total('errors') + total('not_sent'):,}",
     }
@@ -88,16 +96,19 @@ def comparisons(workload, by_system):
     """Yields a sentence for each of the workload's pairs that was measured."""
     for subject, baseline in workload.pairs:
         rounds = zip(by_system.get(subject.name, []), by_system.get(baseline.name, []))
-        ratios = [
-            main_value(workload.kind, ours) / main_value(workload.kind, theirs)
-            for ours, theirs in rounds
-            if len(successes([ours, theirs])) == 2
-        ]
-        if ratios:
-            yield (
-                f"{RATIO_NAMES[workload.kind]} of *{subject.name}* divided by that of "
-                f"*{baseline.name}*, round by round: {format_summary(ratios, '.2f')}."
-            )
+        rounds = [pair for pair in rounds if len(successes(pair)) == 2]
+        if not rounds:
+            continue
+        kind = workload.kind
+        ratios = [main_value(kind, ours) / main_value(kind, theirs) for ours, theirs in rounds]
+        sentence = (
+            f"{RATIO_NAMES[kind]} of *{subject.name}* divided by that of "
+            f"*{baseline.name}*, round by round: {format_summary(ratios, '.2f')}."
+        )
+        if baseline.program == "baseline":
+            ratios = [ours["server_cpu_ns"] / theirs["server_cpu_ns"] for ours, theirs in rounds]
+            sentence += f" For server CPU: {format_summary(ratios, '.2f')}."
+        yield sentence
 
 
 def section(workload, by_system):
@@ -116,6 +127,8 @@ def section(workload, by_system):
 def render(results):
     suite = SUITES[results["suite"]]
     workloads = [workload for workload in suite.workloads if workload.name in results["workloads"]]
+    if "baseline" in results["versions"]:
+        workloads = [with_baseline(workload) for workload in workloads]
     blocks = [
         f"# {suite.title}",
         f"Written by `tools/bench {results['suite']}` on {results['date']}. See the "

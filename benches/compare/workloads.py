@@ -2,14 +2,15 @@
 
 import signal
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import accuracy
+import counts
 import failover
 import sdks
 from systems import (
     Gubernator, Increx, IncrexWithWait, Leases, Limit, Load, LuaCounter, LuaLog, OneReplica, Quic,
-    RedisPort, ReplicatedRedisPort, ThreeReplicas, ThrottleCrab,
+    RedisPort, ReplicatedHttp, ReplicatedRedisPort, ThreeReplicas, ThrottleCrab,
 )  # fmt: skip
 
 
@@ -23,11 +24,29 @@ class LoadWorkload:
     systems: list
     # The results divide the first system of each pair by the second.
     pairs: Sequence = ((Quic, Increx), (RedisPort, Increx))
+    has_counts: bool = False
 
     def measure(self, system, programs, seconds):
         with system(programs, self.load.limit) as server:
             server.warm_up(self.load, seconds)
+            if self.has_counts:
+                return counts.measure(server, lambda: server.generate(self.load, seconds))
             return server.generate(self.load, seconds)
+
+
+def with_baseline(workload):
+    """Returns a load's workload in which each of our systems is also run with an earlier build."""
+    if not isinstance(workload, LoadWorkload):
+        return workload
+    systems = []
+    pairs = list(workload.pairs)
+    for system in workload.systems:
+        systems.append(system)
+        if system.program == "ratelimitd":
+            fields = {"name": f"{system.name}, baseline", "program": "baseline"}
+            systems.append(type(system.__name__, (system,), fields))
+            pairs.append((system, systems[-1]))
+    return replace(workload, systems=systems, pairs=pairs)
 
 
 @dataclass(frozen=True)
@@ -63,6 +82,8 @@ SINGLE_NODES = [Quic, RedisPort, Increx, ThrottleCrab, Gubernator]
 WITH_LUA = [Quic, RedisPort, Increx, LuaCounter, ThrottleCrab, Gubernator]
 REPLICATED = [ThreeReplicas, ReplicatedRedisPort, IncrexWithWait]
 REPLICATED_PAIRS = [(ThreeReplicas, IncrexWithWait), (ReplicatedRedisPort, IncrexWithWait)]
+SINGLE_CHECKS = [ReplicatedHttp, *REPLICATED]
+SINGLE_CHECK_PAIRS = [*REPLICATED_PAIRS, (ReplicatedHttp, IncrexWithWait)]
 
 SINGLE_NODE_WORKLOADS = [
     LoadWorkload(
@@ -100,15 +121,15 @@ REPLICA_WORKLOADS = [
     LoadWorkload(
         "replicas-pipelined", "18 clients, 48 in flight each", "throughput",
         Load(18, 18 * 48),
-        [*REPLICATED, OneReplica], [*REPLICATED_PAIRS, (ThreeReplicas, OneReplica)],
+        [*REPLICATED, OneReplica], [*REPLICATED_PAIRS, (ThreeReplicas, OneReplica)], has_counts=True,
     ),
     LoadWorkload(
         "replicas-unpipelined", "48 clients, one in flight each", "throughput",
-        Load(48, 48), REPLICATED, REPLICATED_PAIRS,
+        Load(48, 48), SINGLE_CHECKS, SINGLE_CHECK_PAIRS, has_counts=True,
     ),
     LoadWorkload(
         "replicas-one-at-a-time", "One replicated check at a time", "latency",
-        Load(1, 1), REPLICATED, REPLICATED_PAIRS,
+        Load(1, 1), SINGLE_CHECKS, SINGLE_CHECK_PAIRS, has_counts=True,
     ),
     FailoverWorkload("failover-kill", "kill -9 of one of three nodes", signal.SIGKILL),
     FailoverWorkload("failover-pause", "SIGSTOP of one of three nodes", signal.SIGSTOP),
