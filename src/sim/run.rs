@@ -15,8 +15,8 @@ use crate::scenarios::availability::{self, NodeFailure};
 use crate::scenarios::flood::{self, Circumstance};
 use crate::scenarios::sickness::{self, Degree, Sickness, Spread};
 use crate::scenarios::{
-    atomic_waiters, backup, catch_up, control_plane, forming, large_cluster, new_policy,
-    policy_files, rolling_restart, scaling, upgrade, waiters, zones,
+    atomic_waiters, backup, catch_up, check_cost, control_plane, forming, large_cluster,
+    new_policy, policy_files, rolling_restart, scaling, upgrade, waiters, zones,
 };
 use crate::scripts::Script;
 use crate::scripts::leases::LeaseScript;
@@ -85,6 +85,8 @@ enum Scenario {
     RelayFallsBehind,
     /// A relay's link to a node of its zone, to a client or to an owner loses packets, by seed
     LossyRelayLink,
+    /// The packets and log writes of a replicated check, alone and under load
+    CheckCost,
     /// The messages and packets of 30 nodes, against those of 12
     FlatCost,
     /// Sixty nodes with a lost zone, joins and random faults
@@ -259,6 +261,7 @@ impl Plan {
             Scenario::LossyRelayLink => {
                 zones::lossy_relay_link(zones::RELAY_PEERS[(seed % 3) as usize]);
             }
+            Scenario::CheckCost => check_cost::run(),
             Scenario::FlatCost => scaling::flat_cost(),
             Scenario::SixtyNodes => scaling::sixty_nodes(),
             Scenario::LargeCluster => large_cluster::run(),

@@ -7,6 +7,7 @@
 //! | [`backup`] | a backup amid faults, restored into a new cluster |
 //! | [`burst`] | more checks than a node's queues hold |
 //! | [`catch_up`] | the bytes transferred to a replica that was briefly away |
+//! | [`check_cost`] | the packets and log writes of a replicated check |
 //! | [`control_plane`] | how nodes that are not neighbours learn of failures and changes |
 //! | [`flood`] | more checks than the nodes can decide, and half as many |
 //! | [`forming`] | how many rounds a new cluster needs |
@@ -25,6 +26,7 @@ pub(crate) mod availability;
 pub(crate) mod backup;
 pub(crate) mod burst;
 pub(crate) mod catch_up;
+pub(crate) mod check_cost;
 pub(crate) mod control_plane;
 pub(crate) mod flood;
 pub(crate) mod forming;

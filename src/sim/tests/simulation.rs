@@ -232,6 +232,7 @@ mod control_plane {
 
 mod scaling {
     runs! {
+        check_cost: "--scenario check-cost --slots 64",
         flat_cost: "--scenario flat-cost --slots 512",
     }
 }
