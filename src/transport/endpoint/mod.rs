@@ -4,6 +4,8 @@ mod client;
 mod config;
 mod server;
 mod socket;
+#[cfg(unix)]
+mod udp;
 
 #[cfg(any(test, feature = "test-util"))]
 pub use client::client_endpoint;

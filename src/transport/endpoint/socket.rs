@@ -65,13 +65,14 @@ impl QuicSocket {
         config: EndpointConfig,
         server: Option<ServerConfig>,
     ) -> io::Result<Endpoint> {
-        let runtime = Arc::new(TokioRuntime);
-        match self {
-            Self::Os(socket) => Endpoint::new(config, server, socket, runtime),
-            Self::Simulated(socket) => {
-                Endpoint::new_with_abstract_socket(config, server, socket, runtime)
-            }
-        }
+        let socket = match self {
+            #[cfg(unix)]
+            Self::Os(socket) => super::udp::EndpointSocket::register(socket)?,
+            #[cfg(not(unix))]
+            Self::Os(socket) => quinn::Runtime::wrap_udp_socket(&TokioRuntime, socket)?,
+            Self::Simulated(socket) => socket,
+        };
+        Endpoint::new_with_abstract_socket(config, server, socket, Arc::new(TokioRuntime))
     }
 }
 
