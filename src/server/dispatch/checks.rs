@@ -375,7 +375,13 @@ fn release_grants(
         .checks
         .iter()
         .map(|(_, deadline)| deadline.since(now));
-    let interval = times_left.fold(intervals.next_delay(), Duration::min);
+    // A lone grant holds up no other. A timer of a few milliseconds would cost it a system call.
+    let longest_interval = if grants.checks.len() == 1 {
+        Duration::MAX
+    } else {
+        intervals.next_delay()
+    };
+    let interval = times_left.fold(longest_interval, Duration::min);
     let permit = dispatcher.admission().track_in_flight(grants.checks.len());
     Box::pin(async move {
         let tracker = dispatcher.backend().grants();
