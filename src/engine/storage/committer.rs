@@ -168,8 +168,11 @@ impl<C: CommitSource> Committer<C> {
                     return Ok(seq);
                 }
                 // The round that is running may have missed the record. The next one cannot.
-                self.wait_for_level(self.committed() + 1, DurabilityLevel::Appended)
-                    .await?;
+                //
+                // Yielding first would save no write, because each owner's records get their own.
+                let commit = |leader| self.commit(leader);
+                let assist = || self.source.assist_commit();
+                self.shared.group.commit_next(commit, assist).await?;
             }
         }
     }

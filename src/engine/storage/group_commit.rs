@@ -106,6 +106,18 @@ impl<G: GenericMutex<Wakers>> GroupCommit<G> {
         Ok(())
     }
 
+    /// Waits until the next commit is appended, calling `commit` if this task is elected leader.
+    /// Unlike [`Self::wait_durable`], it does not first let other tasks join. Cancel safe.
+    pub(super) async fn commit_next<'a>(
+        &'a self,
+        commit: impl Fn(Leader<'a, G>) -> Result<(), StorageFailed>,
+        assist: impl Fn(),
+    ) -> Result<(), StorageFailed> {
+        let next = self.committed() + 1;
+        let leader = self.lead_unless_committed(next, assist).await?;
+        leader.map_or(Ok(()), commit)
+    }
+
     /// Waits until every change made before this call is appended, calling `commit` if this task is
     /// elected leader. Cancel safe.
     ///
