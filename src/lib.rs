@@ -60,8 +60,9 @@
 //! 7. **Replicate.** Just before that append, `WalSource::take_commit` in
 //!    `src/engine/state/wal_source.rs` passes the record to `CommitQuorum::on_commit` in
 //!    `src/cluster/replication/replicator/mod.rs`. `LogShipper::ship` in
-//!    `src/cluster/replication/replicator/shipper.rs` sends it, so that the other replicas write it
-//!    at the same time. `QuorumTracker::on_applied` in `src/cluster/replication/tracker/mod.rs`
+//!    `src/cluster/replication/replicator/shipper.rs` queues it for the other replicas. If their
+//!    streams run on the committing worker, it leaves after the append.
+//!    `QuorumTracker::on_applied` in `src/cluster/replication/tracker/mod.rs`
 //!    records each acknowledgement, and the wait ends once a quorum has the commit.
 //! 8. **Respond.** `PendingDecision::release` in `src/engine/response.rs` gives out the decision.
 //!    If the commit has failed or missed its quorum, it replaces the grant with an error, or, if
