@@ -4,7 +4,7 @@ mod client;
 mod config;
 mod server;
 mod socket;
-#[cfg(unix)]
+#[cfg(target_os = "linux")]
 mod udp;
 
 #[cfg(any(test, feature = "test-util"))]

@@ -66,9 +66,9 @@ impl QuicSocket {
         server: Option<ServerConfig>,
     ) -> io::Result<Endpoint> {
         let socket = match self {
-            #[cfg(unix)]
+            #[cfg(target_os = "linux")]
             Self::Os(socket) => super::udp::EndpointSocket::register(socket)?,
-            #[cfg(not(unix))]
+            #[cfg(not(target_os = "linux"))]
             Self::Os(socket) => quinn::Runtime::wrap_udp_socket(&TokioRuntime, socket)?,
             Self::Simulated(socket) => socket,
         };

@@ -2,6 +2,8 @@
 //!
 //! That one is woken after each packet that it sends, only to learn that it is still writable. It
 //! also reads until a read fails. For a lone check, that is a quarter of a node's system calls.
+//!
+//! It is for Linux only. On some other systems, a read returns one datagram however many are waiting.
 
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
