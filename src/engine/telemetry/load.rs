@@ -42,12 +42,12 @@ impl LoadMeter {
     }
 
     /// Records that a worker's checks have had to wait long for the CPU.
-    pub fn record_slow_round(&self, now: MonoTime) {
+    pub fn record_busy(&self, now: MonoTime) {
         let until = now.plus(MEMORY);
         self.busy_until_ns.store(until.as_ns(), Ordering::Relaxed);
     }
 
-    /// Whether a worker has shed checks, or has had a slow round, within the last second.
+    /// Whether a worker has shed checks, or has had no time to spare, within the last second.
     ///
     /// A node can be late without shedding anything: if every round takes 80 ms, a commit that needs
     /// a dozen rounds to get through the queues of two nodes takes a second.

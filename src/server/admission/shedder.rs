@@ -86,6 +86,8 @@ pub(crate) struct Arrival {
 pub(crate) struct LoadShedder {
     round: Round,
     previous_delay: Duration,
+    /// How many of the latest rounds in a row were [slow](SLOW_ROUND).
+    slow_rounds: u32,
     /// The checks that would have met the target in the previous round.
     previous_capacity: usize,
     budget: Option<Budget>,
@@ -167,10 +169,10 @@ impl LoadShedder {
         self.round.marked_at.is_some()
     }
 
-    /// Whether the last round's delay shows that the worker has no time to spare. It may still be
-    /// below the target.
-    pub(crate) fn was_round_slow(&self) -> bool {
-        self.previous_delay > SLOW_ROUND
+    /// Whether the worker has no time to spare, although its delay may be below the target. It takes
+    /// two slow rounds in a row, because one may be due to a pause.
+    pub(crate) const fn is_busy(&self) -> bool {
+        self.slow_rounds >= 2
     }
 
     /// Returns whether the checks may start.
@@ -219,6 +221,12 @@ impl LoadShedder {
         let capacity = scale(round.admitted(), delay, target);
         let previous_delay = std::mem::replace(&mut self.previous_delay, delay);
         let previous_capacity = std::mem::replace(&mut self.previous_capacity, capacity);
+
+        self.slow_rounds = if delay > SLOW_ROUND {
+            self.slow_rounds.saturating_add(1)
+        } else {
+            0
+        };
 
         // A pause follows a quick round, and after it each round is much shorter than the one before.
         let is_lasting = previous_delay > target / 3 && delay >= previous_delay * 3 / 4;
@@ -327,16 +335,16 @@ mod tests {
     }
 
     #[test]
-    fn rounds_are_slow_before_anything_is_refused() {
+    fn a_worker_is_busy_before_anything_is_refused() {
         let mut worker = Worker::default();
         worker.run(1, CAPACITY / 2, &[Priority::New]);
-        assert!(!worker.shedder.was_round_slow());
+        assert!(!worker.shedder.is_busy());
 
         // At exactly the capacity, this backlog neither grows nor shrinks.
         worker.last_round = Duration::from_millis(60);
         let counts = worker.run(1, CAPACITY, &[Priority::New]);
         assert_eq!(counts[Priority::New as usize].refused, 0);
-        assert!(worker.shedder.was_round_slow());
+        assert!(worker.shedder.is_busy());
     }
 
     #[test]

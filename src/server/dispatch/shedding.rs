@@ -89,8 +89,8 @@ impl Shedding {
         let checks = shedder.end_round(now);
         self.engine.enter(|engine| {
             engine.load().record_offered(checks);
-            if shedder.was_round_slow() {
-                engine.load().record_slow_round(now);
+            if shedder.is_busy() {
+                engine.load().record_busy(now);
             }
         });
     }
