@@ -30,7 +30,8 @@ pub(crate) const MAX_WAIT_FOR_BATCH: Duration = Duration::from_millis(5);
 pub(super) const OWN_COPY_ONLY: Option<Duration> = Some(Duration::ZERO);
 
 /// The intervals at which late grants are examined one by one.
-const LATE_GRANT_BACKOFF: Backoff = Backoff::new(MAX_WAIT_FOR_BATCH, Duration::from_millis(100));
+const LATE_GRANT_BACKOFF: Backoff = Backoff::new(MAX_WAIT_FOR_BATCH, MAX_LATE_GRANT_INTERVAL);
+const MAX_LATE_GRANT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Yields final results by their index in the batch, and further tasks for its other checks.
 pub(crate) type LateTask = BoxedTask<DeferredResults>;
@@ -377,7 +378,7 @@ fn release_grants(
         .map(|(_, deadline)| deadline.since(now));
     // A lone grant holds up no other. A timer of a few milliseconds would cost it a system call.
     let longest_interval = if grants.checks.len() == 1 {
-        Duration::MAX
+        MAX_LATE_GRANT_INTERVAL
     } else {
         intervals.next_delay()
     };
