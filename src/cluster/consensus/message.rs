@@ -198,8 +198,8 @@ impl SlotPromise {
         matches!(self.data, PromisedData::Complete(_))
     }
 
-    /// Whether the data is complete or truncated.
-    pub const fn has_data(&self) -> bool {
+    /// Whether the data is complete or truncated, and so can count towards a quorum.
+    pub const fn has_trusted_data(&self) -> bool {
         matches!(
             self.data,
             PromisedData::Complete(_) | PromisedData::Truncated(_)

@@ -145,7 +145,7 @@ enum PrepareResult {
     },
     /// No quorum has usable data. The slot is quarantined, and starts from the best surviving copy.
     DataLost {
-        /// The replica with the newest usable data, if any has some.
+        /// The replica with the newest data that is not invalid, if any has some.
         survivor: Option<(NodeId, Position)>,
         clock: SlotTime,
     },
@@ -198,7 +198,7 @@ fn evaluate_promises(
         if has_complete_quorum {
             promise.is_complete()
         } else {
-            promise.has_data()
+            promise.has_trusted_data()
         }
     };
     let usable = || from_acceptors().filter(|(_, promise)| is_usable(promise));

@@ -314,7 +314,10 @@ impl ConsensusChecker {
                 return installed == newest(&complete);
             }
             // Truncated data counts only once every replica has replied or is lost.
-            let usable: Vec<_> = replies.values().filter(|it| it.has_data()).collect();
+            let usable: Vec<_> = replies
+                .values()
+                .filter(|it| it.has_trusted_data())
+                .collect();
             replicas.iter().all(is_resolved)
                 && installed == newest(&usable).filter(|_| usable.len() >= quorum)
         });

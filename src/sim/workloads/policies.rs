@@ -260,6 +260,13 @@ pub(crate) fn stale_survivor(world: &mut World) {
     for id in world.machines() {
         world.start_node(id);
     }
+    let is_quarantined = |world: &World| {
+        let owner = world.owner(Slot::SYSTEM).and_then(|id| world.node(id));
+        owner.is_some_and(|it| it.engine.table().system_rows().may_have_lost_writes())
+    };
+    if !world.run_until(10 * SECOND, is_quarantined) {
+        violation("quarantine", "the slot is served as if nothing were lost");
+    }
     world.run_for(2 * SECOND);
     writers.finish(world);
 }
