@@ -531,28 +531,22 @@ fn a_replica_waits_longer_for_a_failover_that_has_begun() {
             state.promised = epoch(9, 2);
         }
         let mut consensus = Consensus::new(me, vec![Some(state)], ConsensusConfig::default(), 1);
-        let mut step = |ms: u64, event| consensus.step(MonoTime::from_ns(ms * 1_000_000), event);
+        let at = |ms: u64| MonoTime::from_ns(ms * 1_000_000);
         let from_first = |message| ConsensusEvent::Received {
             from: first,
             message,
         };
-        step(0, ConsensusEvent::Connected { peer: first });
-        step(0, from_first(ConsensusMessage::DigestAnswered));
+        consensus.step(at(0), ConsensusEvent::Connected { peer: first });
+        consensus.step(at(0), from_first(ConsensusMessage::DigestAnswered));
 
-        let is_prepare = |effect: &ConsensusEffect| match effect {
-            ConsensusEffect::Send { message, .. } => {
-                matches!(message, ConsensusMessage::Prepare { .. })
-            }
-            _ => false,
-        };
         let proposes = |&ms: &u64| {
-            let effects = step(ms, ConsensusEvent::Tick);
+            consensus.step(at(ms), ConsensusEvent::Tick);
             let vote = ConsensusMessage::PreVoteReply {
                 owner,
                 owner_alive: false,
             };
-            step(ms, from_first(vote));
-            effects.iter().any(is_prepare)
+            consensus.step(at(ms), from_first(vote));
+            consensus.acceptor_state(slot(0)).promised.node == me
         };
         (0..10_000).step_by(100).find(proposes).unwrap()
     };
