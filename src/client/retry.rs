@@ -5,7 +5,8 @@
 //! | not sent, or connection attempt failed | no | at once, on another connection |
 //! | no node is reachable | no | after a backoff, until the deadline; a new call fails at once |
 //! | `NotOwner` | no | at once, at the new owner; not twice in a row |
-//! | `Overloaded`, `Unavailable`, `CountsUnavailable`, `DeadlineExceeded` | no | after a backoff |
+//! | `Overloaded`, `KeyOverloaded` | no | after the delay that the node asks for |
+//! | `Unavailable`, `CountsUnavailable`, `DeadlineExceeded` | no | after a backoff |
 //! | connection lost | maybe | at once, if repeatable |
 //! | `ResponseLost`, `StorageFailed`, `Internal` | maybe | after a backoff, if repeatable |
 //!
@@ -68,8 +69,8 @@ pub(crate) struct RetryState {
     requests: u32,
     resends: u32,
     backoff: Backoff,
-    /// The last response in which a node said that the policy fails closed.
-    counting_failure: Option<Box<WireError>>,
+    /// The last response in which a node said that the policy fails closed, or that the key is hot.
+    fail_closed_refusal: Option<Box<WireError>>,
 }
 
 impl RetryState {
@@ -97,7 +98,7 @@ impl RetryState {
             requests: 0,
             resends: 0,
             backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
-            counting_failure: None,
+            fail_closed_refusal: None,
         }
     }
 
@@ -227,8 +228,8 @@ impl RetryState {
 
     /// Returns the delay before the next attempt, if there is to be one.
     fn on_refusal(&mut self, error: &WireError, jitter: f64) -> Option<Duration> {
-        if error.is_counting_failure() {
-            self.counting_failure = Some(Box::new(error.clone()));
+        if error.is_counting_failure() || matches!(error, WireError::KeyOverloaded { .. }) {
+            self.fail_closed_refusal = Some(Box::new(error.clone()));
         }
         match error {
             WireError::NotOwner { .. } if !self.redirected => {
@@ -237,6 +238,7 @@ impl RetryState {
                 Some(Duration::ZERO)
             }
             WireError::Overloaded { .. }
+            | WireError::KeyOverloaded { .. }
             | WireError::Unavailable
             | WireError::CountsUnavailable { .. }
             | WireError::DeadlineExceeded => {
@@ -289,17 +291,14 @@ impl RetryState {
     /// Converts the last failure into an error whose `may_have_counted` covers all attempts.
     fn final_error(&self, failure: CallFailure) -> Error {
         let last = failure.into_error(self.timeout);
-        if matches!(last, Error::Refused(WireError::KeyOverloaded { .. })) && self.may_have_counted
-        {
-            return WireError::ResponseLost.into();
-        }
-        if !last.is_unavailable() {
+        let is_hot_key = matches!(last, Error::Refused(WireError::KeyOverloaded { .. }));
+        if !last.is_unavailable() && !is_hot_key {
             return last;
         }
         let may_have_counted = self.may_have_counted || last.may_have_counted();
 
-        // Once a node has said that the policy fails closed, a later timeout must not fail open.
-        let error = match &self.counting_failure {
+        // After a refusal that must not fail open, a later timeout must not either.
+        let error = match &self.fail_closed_refusal {
             Some(refusal) => WireError::clone(refusal).into(),
             None => last,
         };
@@ -307,7 +306,9 @@ impl RetryState {
             _ if error.may_have_counted() == may_have_counted => error,
             _ if error.is_counting_failure() => WireError::ResponseLost.into(),
             // These never fail open, but `ConnectionLost` would.
-            Error::Overloaded | Error::UnexpectedResponse => WireError::ResponseLost.into(),
+            Error::Overloaded
+            | Error::UnexpectedResponse
+            | Error::Refused(WireError::KeyOverloaded { .. }) => WireError::ResponseLost.into(),
             Error::Timeout { after, .. } => Error::Timeout {
                 after,
                 may_have_counted: true,
@@ -488,12 +489,27 @@ mod tests {
     }
 
     #[test]
+    fn a_hot_key_is_retried_and_does_not_fail_open_afterwards() {
+        for failure in [
+            CallFailure::TimedOut { sent: false },
+            CallFailure::TimedOut { sent: true },
+            CallFailure::Refused(WireError::Overloaded { retry_ms: u32::MAX }),
+        ] {
+            let mut state = call(RequestClass::Repeatable);
+            let hot_key = WireError::KeyOverloaded { retry_ms: 100 };
+            assert_eq!(refuse(&mut state, hot_key).unwrap(), MS * 100);
+            let error = state.on_failure(failure, START, 0.0).unwrap_err();
+            assert!(crate::OnUnavailable::Allow.apply(error).is_err());
+        }
+    }
+
+    #[test]
     fn the_final_error_reflects_an_earlier_attempt_that_may_have_counted() {
         for failure in [
             CallFailure::TimedOut { sent: false },
             CallFailure::NoConnection(Error::Overloaded),
             CallFailure::Refused(WireError::Overloaded { retry_ms: u32::MAX }),
-            CallFailure::Refused(WireError::KeyOverloaded { retry_ms: 1 }),
+            CallFailure::Refused(WireError::KeyOverloaded { retry_ms: u32::MAX }),
         ] {
             let mut state = call(RequestClass::Repeatable);
             let first_attempt = state.clone().on_failure(failure.clone(), START, 0.0);

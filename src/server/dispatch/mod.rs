@@ -657,12 +657,13 @@ const fn new_check<'a, 'b>(command: &'a RequestBody<'b>) -> Option<&'a CheckRequ
 }
 
 /// A hot key that meets one of this node's full queues gets the error that never fails open, as it
-/// does when it is shed.
+/// does when it is shed. The retry delay stays short, because a mere burst can fill a queue.
 fn blame_hot_key(error: WireError, is_hot: bool) -> WireError {
-    if is_hot && error == OVERLOADED {
-        HOT_KEY
-    } else {
-        error
+    match error {
+        WireError::Overloaded { retry_ms } if is_hot && error == OVERLOADED => {
+            WireError::KeyOverloaded { retry_ms }
+        }
+        _ => error,
     }
 }
 

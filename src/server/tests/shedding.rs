@@ -109,10 +109,12 @@ async fn a_hot_key_does_not_fail_open_at_the_ceiling_either() {
     let ceiling = dispatcher.limits().max_total_in_flight;
     let _permit = dispatcher.admission().track_in_flight(ceiling);
     let results = decide(&dispatcher, &["other", "hot"]).await;
-    assert_eq!(
-        results,
-        [Err(crate::admission::OVERLOADED), Err(KEY_OVERLOADED)]
-    );
+    let retry_ms = 20;
+    let errors = [
+        WireError::Overloaded { retry_ms },
+        WireError::KeyOverloaded { retry_ms },
+    ];
+    assert_eq!(results, errors.map(Err));
 }
 
 #[tokio::test]
