@@ -1,5 +1,6 @@
 //! Reports the readiness of the node through `grpc.health.v1`.
 
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
@@ -26,16 +27,39 @@ pub(crate) enum ReadyState {
     NotReady,
 }
 
-/// Waits until readiness is known, and returns it.
-pub(super) async fn is_ready(mut ready: watch::Receiver<ReadyState>) -> bool {
-    let known = ready.wait_for(|state| *state != ReadyState::Unknown).await;
-    known.is_ok_and(|ready| *ready == ReadyState::Ready)
+/// The node's latest [`ReadyState`]. Cheap to clone.
+///
+/// Each evaluation walks all slots, so they begin only when somebody first asks.
+#[derive(Debug, Clone)]
+pub(crate) struct ReadyWatch(Arc<LazyLock<watch::Receiver<ReadyState>, StartWatcher>>);
+
+type StartWatcher = Box<dyn FnOnce() -> watch::Receiver<ReadyState> + Send>;
+
+impl ReadyWatch {
+    /// `start` begins the evaluations, and returns their results.
+    pub(crate) fn new(
+        start: impl FnOnce() -> watch::Receiver<ReadyState> + Send + 'static,
+    ) -> Self {
+        let start: StartWatcher = Box::new(start);
+        Self(Arc::new(LazyLock::new(start)))
+    }
+
+    fn subscribe(&self) -> watch::Receiver<ReadyState> {
+        LazyLock::force(&self.0).clone()
+    }
+
+    /// Waits until readiness is known, and returns it.
+    pub(super) async fn is_ready(&self) -> bool {
+        let mut ready = self.subscribe();
+        let known = ready.wait_for(|state| *state != ReadyState::Unknown).await;
+        known.is_ok_and(|ready| *ready == ReadyState::Ready)
+    }
 }
 
 /// Implements `grpc.health.v1`: `SERVING` while the node is ready, otherwise `NOT_SERVING`.
 #[derive(Debug)]
 pub(super) struct HealthService {
-    pub(super) ready: watch::Receiver<ReadyState>,
+    pub(super) ready: ReadyWatch,
     pub(super) max_watch: Duration,
 }
 
@@ -50,7 +74,7 @@ impl Health for HealthService {
         if !HEALTH_SERVICES.contains(&request.get_ref().service.as_str()) {
             return Err(Status::not_found("unknown service"));
         }
-        let ready = is_ready(self.ready.clone()).await;
+        let ready = self.ready.is_ready().await;
         Ok(health_response(serving_status(ready)).into())
     }
 
@@ -58,7 +82,7 @@ impl Health for HealthService {
         &self,
         request: tonic::Request<HealthCheckRequest>,
     ) -> Result<tonic::Response<Self::WatchStream>, Status> {
-        let mut ready = self.ready.clone();
+        let mut ready = self.ready.subscribe();
         ready.mark_changed();
         // Ends when the node has shut down.
         let changes = stream::unfold(ready, |mut ready| async {

@@ -26,7 +26,6 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, WWW_AUTHENTICATE};
 use http::{HeaderValue, Method, StatusCode};
 use ratelimit_core::runtime::{FailPoint, fail_point};
 use ratelimit_core::types::HumanDuration;
-use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 use tonic::service::Routes;
@@ -37,7 +36,7 @@ use self::envoy::EnvoyService;
 pub(crate) use self::envoy::{EnvoyCounters, describe, is_envoy_call, refuse_as_overloaded};
 use self::gateway::gateway_error;
 use self::health::HealthService;
-pub(crate) use self::health::ReadyState;
+pub(crate) use self::health::{ReadyState, ReadyWatch};
 use super::admission::per_host::{PerHostQuota, QuotaPermit};
 use super::auth::{AccessError, Authenticator};
 use super::dispatch::Dispatcher;
@@ -60,7 +59,7 @@ const HEALTH_PATHS: [&str; 3] = [
 /// What the gRPC services share with the HTTP frontend.
 #[derive(Debug, Clone)]
 pub(crate) struct GrpcSetup {
-    pub(crate) ready: watch::Receiver<ReadyState>,
+    pub(crate) ready: ReadyWatch,
     pub(crate) auth: Authenticator,
     pub(crate) envoy: Arc<EnvoyCounters>,
     /// Time allowed for receiving a request message.

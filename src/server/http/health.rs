@@ -15,6 +15,7 @@ use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::member_status::UnfitReason;
 use schemars::JsonSchema;
 use serde::Serialize;
+use tokio::runtime::Handle;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
@@ -24,7 +25,7 @@ use super::request::{Param, QueryParams};
 use super::response::json;
 use super::routes::Routes;
 use crate::dispatch::Dispatcher;
-use crate::grpc::ReadyState;
+use crate::grpc::{ReadyState, ReadyWatch};
 use crate::shutdown::ShutdownSignal;
 
 /// Twice the time that a status query can take while the controller writes to disk.
@@ -130,10 +131,16 @@ impl Readiness {
         Self { probe, shutdown }
     }
 
+    /// Returns a watch whose evaluations run on the current runtime.
+    pub(super) fn watch(self) -> ReadyWatch {
+        let runtime = Handle::current();
+        ReadyWatch::new(move || self.spawn_watcher(&runtime))
+    }
+
     /// Spawns a task that evaluates readiness until shutdown.
-    pub(super) fn spawn_watcher(self) -> watch::Receiver<ReadyState> {
+    fn spawn_watcher(self, runtime: &Handle) -> watch::Receiver<ReadyState> {
         let (sender, receiver) = watch::channel(ReadyState::Unknown);
-        tokio::spawn(async move {
+        runtime.spawn(async move {
             let mut shutting_down = pin!(self.shutdown.triggered());
             loop {
                 let state = if self

@@ -181,10 +181,10 @@ impl HttpFrontend {
         })
     }
 
-    /// Starts the periodic readiness probe on the current runtime, which should not be one that a
-    /// stalled disk can block. Otherwise the probe starts on the worker that accepts the first
+    /// Makes the periodic readiness probe run on the current runtime, which should not be one that a
+    /// stalled disk can block. Otherwise the probe runs on the worker that accepts the first
     /// connection.
-    pub(crate) fn start_readiness_probe(&self, dispatcher: &Dispatcher) {
+    pub(crate) fn host_readiness_probe(&self, dispatcher: &Dispatcher) {
         self.services(dispatcher);
     }
 
@@ -272,7 +272,7 @@ impl HttpFrontend {
         let readiness = Readiness::new(probe.clone(), dispatcher.shutdown_signal());
         let envoy = Arc::<EnvoyCounters>::default();
         let grpc_setup = GrpcSetup {
-            ready: readiness.clone().spawn_watcher(),
+            ready: readiness.clone().watch(),
             auth: self.auth.clone(),
             envoy: Arc::clone(&envoy),
             message_timeout: self.limits.body_timeout,

@@ -72,7 +72,7 @@ impl FallbackWorker {
         thread.runtime().spawn(sample);
         if let Some(http) = http {
             let _guard = thread.runtime().enter();
-            http.frontend().start_readiness_probe(dispatcher);
+            http.frontend().host_readiness_probe(dispatcher);
         }
 
         Ok(Self {

@@ -17,7 +17,6 @@ use ratelimit_core::protocol::object::Object;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
@@ -29,23 +28,20 @@ use super::messages::{
 use crate::frontend::openapi::{Document, JSON};
 use crate::grpc::call::MAX_MESSAGE_BYTES;
 use crate::grpc::gateway::{GatewayError, NumberOrString, RawString, body_error, gateway_error};
-use crate::grpc::health::{ReadyState, is_ready};
+use crate::grpc::health::ReadyWatch;
 
 pub(super) const JSON_PATH: &str = "/json";
 const HEALTH_PATH: &str = "/healthcheck";
 
-pub(in crate::grpc) fn json_routes(
-    service: Arc<EnvoyService>,
-    ready: watch::Receiver<ReadyState>,
-) -> Router {
+pub(in crate::grpc) fn json_routes(service: Arc<EnvoyService>, ready: ReadyWatch) -> Router {
     Router::new()
         .route(JSON_PATH, post(should_rate_limit).with_state(service))
         .route(HEALTH_PATH, get(health_check).with_state(ready))
         .layer(DefaultBodyLimit::max(MAX_MESSAGE_BYTES))
 }
 
-async fn health_check(State(ready): State<watch::Receiver<ReadyState>>) -> Response {
-    if is_ready(ready).await {
+async fn health_check(State(ready): State<ReadyWatch>) -> Response {
+    if ready.is_ready().await {
         "OK".into_response()
     } else {
         StatusCode::INTERNAL_SERVER_ERROR.into_response()

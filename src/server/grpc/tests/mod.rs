@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{EnvoyCounters, GrpcSetup, ReadyState, routes};
+use super::{EnvoyCounters, GrpcSetup, ReadyState, ReadyWatch, routes};
 use crate::auth::Authenticator;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::activity::Frontend;
@@ -39,6 +39,11 @@ impl Drop for TestNode {
     }
 }
 
+fn watch_of(ready: &watch::Sender<ReadyState>) -> ReadyWatch {
+    let receiver = ready.subscribe();
+    ReadyWatch::new(|| receiver)
+}
+
 impl TestNode {
     pub(super) async fn start(limits: &str) -> Self {
         let set = PolicyFile::parse("limits.toml", limits).unwrap().value;
@@ -46,7 +51,7 @@ impl TestNode {
         let ready = watch::Sender::new(ReadyState::Ready);
         let envoy = Arc::new(EnvoyCounters::default());
         let setup = GrpcSetup {
-            ready: ready.subscribe(),
+            ready: watch_of(&ready),
             auth: Authenticator::default(),
             envoy: Arc::clone(&envoy),
             max_watch: Duration::MAX,
@@ -75,7 +80,7 @@ impl TestNode {
     /// Builds another router for the same node, with a different message timeout.
     fn router_with_timeout(&self, message_timeout: Duration) -> Router {
         let setup = GrpcSetup {
-            ready: self.ready.subscribe(),
+            ready: watch_of(&self.ready),
             auth: Authenticator::default(),
             envoy: Arc::clone(&self.envoy),
             max_watch: Duration::MAX,
