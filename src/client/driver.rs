@@ -402,8 +402,11 @@ impl CallDriver {
             let enqueued = self.router.enqueue(Payload::Request(&request), &params);
             let failure = match outcome_of(enqueued).await.and_then(waiter_response) {
                 Ok(response) => return Ok(response),
-                // A node refuses no waiter whose time is up, so the last attempt gets a decision.
-                Err(CallFailure::Refused(WireError::QueueFull { .. })) if !time_left.is_zero() => {
+                // No queue refuses a waiter whose time is up, so the last attempt gets a decision,
+                // unless the node is still overloaded.
+                Err(CallFailure::Refused(
+                    WireError::QueueFull { .. } | WireError::KeyOverloaded { .. },
+                )) if !time_left.is_zero() => {
                     let backoff = retry.back_off(rand::random());
                     self.hold(target, position, backoff, waits_until).await;
                     context = initial_context.after(self.now().saturating_sub(started_at));

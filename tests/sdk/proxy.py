@@ -12,7 +12,7 @@ from urllib.parse import parse_qs, urlsplit
 
 HANG_TIMEOUT_S = 60
 MAY_HAVE_COUNTED = ("response-lost", "storage-failed", "deadline-exceeded", "internal")
-STATUSES = {"deadline-exceeded": 504, "internal": 500, "queue-full": 409}
+STATUSES = {"deadline-exceeded": 504, "internal": 500, "key-overloaded": 409, "queue-full": 409}
 TRANSPORT_FAULTS = ("hang", "drop", "gateway", "delay")
 
 

@@ -23,6 +23,7 @@ import (
 
 const unknownReservation = `{"status": 404, "code": "unknown-reservation", "detail": "it was settled"}`
 const internalError = `{"status": 500, "code": "internal", "detail": "a bug", "may_have_counted": true}`
+const keyOverloaded = `{"status": 409, "code": "key-overloaded", "detail": "the key is hot"}`
 
 // A stub returns the body of a response. The status follows from that.
 type stub func(*http.Request) string
@@ -38,6 +39,8 @@ func (s stub) RoundTrip(r *http.Request) (*http.Response, error) {
 		status = http.StatusNoContent
 	case unknownReservation:
 		status = http.StatusNotFound
+	case keyOverloaded:
+		status = http.StatusConflict
 	case internalError:
 		status = http.StatusInternalServerError
 	}

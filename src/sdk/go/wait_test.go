@@ -306,6 +306,24 @@ func TestDegradedGrantIsCancelledAndEndsThePolling(t *testing.T) {
 	})
 }
 
+func TestPollingWaiterOutlastsTheRefusalsOfAHotKey(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		requests := 0
+		client := stubClient(t, func(*http.Request) string {
+			if requests++; requests <= 2 {
+				return keyOverloaded
+			}
+			return `{"allowed": true, "decisions": [{"allowed": true, "source": "owner"}]}`
+		})
+		client.waitQueues.connections.maxInFlight = 0
+
+		result, err := client.wait(t.Context(), []Check{NewCheck("p", "k")}, time.Minute)
+		if err != nil || !result.Allowed {
+			t.Errorf("got %v, %v after %d requests", result, err, requests)
+		}
+	})
+}
+
 func TestWaiterIsResentTwiceAfterAnInternalError(t *testing.T) {
 	// Without a connection, the waiter polls.
 	for _, connections := range []int{0, 1} {

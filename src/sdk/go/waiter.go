@@ -90,8 +90,8 @@ func (w *waiter) pollUntilConnected(ctx context.Context, connection *place) (rep
 	return reply{}, false
 }
 
-// recordPoll reports whether a waiter with time left goes on after this answer. Neither an outage nor
-// a policy's on_failure ends its wait.
+// recordPoll reports whether a waiter with time left goes on after this answer. Its wait is not ended
+// by an outage, a flood or a policy's on_failure.
 func (w *waiter) recordPoll(answer reply) (retryAfter time.Duration, keepsWaiting bool) {
 	var failure *Error
 	if errors.As(answer.err, &failure) {
@@ -100,7 +100,7 @@ func (w *waiter) recordPoll(answer reply) (retryAfter time.Duration, keepsWaitin
 		if isOutage && !failure.mayFailOpen() {
 			w.failedClosed = failure
 		}
-		return failure.RetryAfter, isOutage
+		return failure.RetryAfter, isOutage || hasNoRoom(failure)
 	}
 	result := answer.result
 	w.mayHaveCounted = w.mayHaveCounted || result.Allowed
@@ -125,12 +125,10 @@ func (w *waiter) stayAtNode(ctx context.Context) reply {
 	for backoff := initialBackoff; ; backoff = min(2*backoff, maxBackoff) {
 		hadTimeLeft := w.request.waitLeft() > 0
 		answer := w.send(ctx, w.request)
-		var failure *Error
-		isRefused := errors.As(answer.err, &failure) && failure.Code == "queue-full"
-		if !isRefused || !hadTimeLeft {
+		if !hasNoRoom(answer.err) || !hadTimeLeft {
 			return answer
 		}
-		w.mayHaveCounted = w.mayHaveCounted || failure.MayHaveCounted
+		w.mayHaveCounted = w.mayHaveCounted || mayHaveCounted(answer.err)
 		delay := retryDelay(backoff, w.client.waitQueues.connections.inFlightCount())
 		sleep(ctx, min(delay, w.request.waitLeft()))
 	}
@@ -171,6 +169,11 @@ func (w *waiter) finalError(err error) error {
 	}
 	final.MayHaveCounted = w.mayHaveCounted || last.MayHaveCounted
 	return &final
+}
+
+// hasNoRoom reports whether a node has refused a waiter for now.
+func hasNoRoom(err error) bool {
+	return hasCode(err, "queue-full", "key-overloaded")
 }
 
 // retryDelay grows with the number of waiters. A thousand that retried after 50 ms would flood the node.

@@ -11,7 +11,7 @@ use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, Hop};
 use ratelimit_core::protocol::client::{
     PolicyRef, RequestBody, ResponseBody, WaitContext, WaitRequest,
 };
-use ratelimit_core::protocol::error::{QueueScope, WireError};
+use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::containment::Contained;
 use ratelimit_core::types::{MonoTime, Role};
 
@@ -52,20 +52,7 @@ fn admit_new_check(
     let Some(check) = new_check(command).filter(|_| !has_begun) else {
         return Ok(());
     };
-    let offered = dispatcher.offer_call(slice::from_ref(check), timeout);
-    offered.map_err(|error| keep_waiter(command, error))
-}
-
-/// Turns the refusal of a hot key's waiter into `QueueFull`, if it has time left. Neither error fails
-/// open, but after that one a client keeps the waiter, and sends it again.
-pub(super) fn keep_waiter(command: &RequestBody<'_>, error: WireError) -> WireError {
-    match (command.as_wait(), error) {
-        (Some((waiter, _)), WireError::KeyOverloaded { .. }) if waiter.wait_ms > 0 => {
-            let scope = QueueScope::Key;
-            WireError::QueueFull { scope }
-        }
-        (_, error) => error,
-    }
+    dispatcher.offer_call(slice::from_ref(check), timeout)
 }
 
 /// Answers a command with an error if its `task` panics.

@@ -205,7 +205,7 @@ impl Dispatcher {
         error: WireError,
     ) -> WireError {
         let is_hot = new_check(command).is_some_and(|it| self.is_hot(it));
-        command::keep_waiter(command, blame_hot_key(error, is_hot))
+        blame_hot_key(error, is_hot)
     }
 
     /// Returns whom to name in the audit log, if the caller is known and has `permission`.

@@ -1,7 +1,7 @@
 //! What an overloaded worker refuses, and what it does not. The simulator tests how much.
 
 use ratelimit_core::protocol::client::{WaitContext, WaitRequest};
-use ratelimit_core::protocol::error::{QueueScope, WireError};
+use ratelimit_core::protocol::error::WireError;
 use ratelimit_engine::{CheckMode, CheckResult};
 
 use super::*;
@@ -90,11 +90,10 @@ async fn new_work_is_shed_but_work_that_has_begun_is_not() {
         target: check().target,
         reservation: 1,
     };
-    let scope = QueueScope::Key;
 
     for (command, expected) in [
         (lease, Some(KEY_OVERLOADED)),
-        (waiter, Some(WireError::QueueFull { scope })),
+        (waiter, Some(KEY_OVERLOADED)),
         (cancel, None),
         (RequestBody::Charge(check()), None),
     ] {

@@ -4,6 +4,7 @@ use std::mem;
 use std::time::Duration;
 
 use crate::api::backend::BackendError;
+use crate::api::error::Error;
 use crate::api::target::OwnedTarget;
 use crate::protocol::client::{
     CheckRequest, PolicyKey, RequestBody, ReservationTerms, WireDecision, WireReservation,
@@ -102,7 +103,12 @@ impl<E: BackendError> Part<E> {
 
     /// Whether it has failed in a way that waiting cannot mend.
     pub(super) fn is_invalid(&self) -> bool {
-        matches!(&self.state, State::Failed(error) if !error.to_error().is_unavailable())
+        let State::Failed(error) = &self.state else {
+            return false;
+        };
+        let error = error.to_error();
+        let is_hot_key = matches!(error, Error::Refused(WireError::KeyOverloaded { .. }));
+        !error.is_unavailable() && !is_hot_key
     }
 
     pub(super) const fn denial(&self) -> Option<&WireDecision> {

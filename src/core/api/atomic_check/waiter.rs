@@ -479,6 +479,8 @@ mod tests {
     struct Owners {
         /// Each answer's delay in milliseconds, and its decision.
         script: Mutex<VecDeque<(u64, WireDecision)>>,
+        /// The answer for `b` before the script begins.
+        first_error: Mutex<Option<WireError>>,
         log: Mutex<Vec<String>>,
         hints: DenialHints,
     }
@@ -526,6 +528,9 @@ mod tests {
                 _ => "wait",
             };
             self.log.lock().push(format!("{verb} {key}"));
+            if let Some(error) = self.first_error.lock().take_if(|_| key == "b") {
+                return Box::pin(async { Err(error) });
+            }
             let scripted = (key == "b")
                 .then(|| self.script.lock().pop_front())
                 .flatten();
@@ -543,6 +548,10 @@ mod tests {
     async fn requests(script: &[(u64, WireDecision)], patience: Duration) -> String {
         let owners = Arc::new(Owners::default());
         owners.script.lock().extend(script.iter().cloned());
+        requests_to(owners, patience).await
+    }
+
+    async fn requests_to(owners: Arc<Owners>, patience: Duration) -> String {
         let checks = ["a", "b"].map(|key| CheckRequest::named("api", key, 1));
         let times = WaitTimes {
             max_wait: MINUTE,
@@ -561,6 +570,15 @@ mod tests {
             let sent = requests(&[(0, refusal), (5000, grant())], MINUTE).await;
             assert_eq!(sent, "try a, try b, wait b, refund a, try a");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_refusal_of_a_hot_key_is_waited_out() {
+        let owners = Arc::new(Owners::default());
+        *owners.first_error.lock() = Some(WireError::KeyOverloaded { retry_ms: 3000 });
+        owners.script.lock().push_back((5000, grant()));
+        let sent = requests_to(owners, MINUTE).await;
+        assert_eq!(sent, "try a, try b, wait b, refund a, try a");
     }
 
     #[tokio::test(start_paused = true)]

@@ -166,6 +166,24 @@ def test_a_waiter_is_resent_twice_after_an_internal_error(
     assert len(requests) == 3
 
 
+def test_a_polling_waiter_outlasts_the_refusals_of_a_hot_key(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("distributed_rate_limiter._wait_queue.MAX_CONNECTIONS", 0)
+    refusal = (409, {"code": "key-overloaded", "detail": "hot", "may_have_counted": False})
+    responses = iter([refusal, refusal, (200, result(True))])
+
+    def handle(connection: socket.socket) -> None:
+        while read_message(connection):
+            status, fields = next(responses)
+            body = json.dumps(fields)
+            head = f"HTTP/1.1 {status} Status\r\nContent-Length: {len(body)}\r\n\r\n"
+            connection.sendall((head + body).encode())
+
+    with listen(handle) as url:
+        assert connect([url]).wait("p", "k", max_wait=60).source == "owner"
+
+
 def test_the_time_to_live_counts_from_before_each_request(clock: Clock) -> None:
     errors: list[drl.RateLimiterError] = []
     state = ReservationState(Core("http://node"), [("p", "k")], 30, 3600, None, errors.append)

@@ -157,8 +157,7 @@ export class WaitQueues {
       try {
         return await waiter.send();
       } catch (error) {
-        const isRefused = error instanceof RateLimiterError && error.code === "queue-full";
-        if (!(isRefused && hadTimeLeft)) throw error;
+        if (!(hasNoRoom(error) && hadTimeLeft)) throw error;
       }
       const delayMs = retryDelayMs(backoffMs, this.#connections.inFlightCount);
       await waiter.sleep(Math.min(delayMs, waiter.timeLeftMs));
@@ -241,7 +240,7 @@ class Waiter {
     return this.#ask({ ...this.#wait, endsAt: performance.now() });
   }
 
-  /** Polls while there is time left, so that neither an outage nor `on_failure` ends the wait. */
+  /** Polls while there is time left, so that no outage, flood or `on_failure` ends the wait. */
   async pollEarly(): Promise<AtomicDecision | Refusal | "discarded"> {
     try {
       const result = await this.poll();
@@ -253,6 +252,8 @@ class Waiter {
       if (result instanceof Reservation) await result.cancel().catch(() => {});
       return "discarded";
     } catch (error) {
+      if (hasNoRoom(error)) return { allowed: false, retryAfterMs: 0 };
+
       const isOutage = error instanceof UnavailableError && error.code !== "internal";
       if (!isOutage) throw error;
       this.#mayHaveCounted ||= error.mayHaveCounted;
@@ -338,6 +339,11 @@ class WaitQueue {
 function queueId(checks: readonly Check[]): string {
   const keys = checks.map(({ policy, key, limit }) => JSON.stringify([policy, key, limit]));
   return keys.sort().join();
+}
+
+/** Whether a node has refused a waiter for now, without counting it. */
+function hasNoRoom(error: unknown): boolean {
+  return error instanceof RateLimiterError && ["queue-full", "key-overloaded"].includes(error.code);
 }
 
 /** A thousand waiters that retried after 50 ms would leave the process time for nothing else. */

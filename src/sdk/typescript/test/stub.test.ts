@@ -579,6 +579,17 @@ for (const [state, busyConnections] of [
   });
 }
 
+test("a polling waiter outlasts the refusals of a hot key", async (t) => {
+  const problem = { status: 409, code: "key-overloaded", detail: "hot", may_have_counted: false };
+  let requests = 0;
+  const { client, advanceTo } = busyStub(t, 1000, () =>
+    ++requests <= 2 ? json(409, problem) : json(200, result(true)),
+  );
+  const waiting = client.wait("p", "k", { maxWaitMs: 60_000 });
+  await advanceTo(15_000);
+  assert.equal((await waiting).source, "owner");
+});
+
 test("an unreadable duration of a pause is logged once", async (t) => {
   const { client, log } = stub(t, () => json(200, { paused_for_ms: 1000 }));
   for (const duration of [null, " ", "6m0s", "soon", "soon", "a\nwhile"]) {

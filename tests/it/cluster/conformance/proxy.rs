@@ -277,6 +277,9 @@ fn to_error(step: &Value) -> WireError {
             cause: Outage::NoQuorum,
             retry_ms,
         },
+        "key-overloaded" => WireError::KeyOverloaded {
+            retry_ms: retry_ms.try_into().unwrap(),
+        },
         "queue-full" => WireError::QueueFull {
             scope: QueueScope::Key,
         },

@@ -39,6 +39,8 @@ MAX_REPEATED_POLLS = 8
 MAX_POLL_INTERVAL = 5.0
 RETRY_SPACING = 0.003
 """The average time between two retries, however many waiters are retrying."""
+NO_ROOM = ("queue-full", "key-overloaded")
+"""The codes with which a node refuses a waiter for now, without counting it."""
 
 Send: TypeAlias = Callable[[Request], Operation[AtomicDecision]]
 Discard: TypeAlias = Callable[[], Operation[None]]
@@ -136,8 +138,9 @@ class WaitQueues:
                 if not polls.has_turn(waiter):
                     break
                 result = yield from waiter.poll()
-            except UnavailableError as error:
-                if error.code == "internal":
+            except RateLimiterError as error:
+                is_outage = isinstance(error, UnavailableError) and error.code != "internal"
+                if not is_outage and error.code not in NO_ROOM:
                     raise
                 waiter.record(error)
                 retry_after = error.retry_after
@@ -178,7 +181,7 @@ class WaitQueues:
             try:
                 return (yield from waiter.send(request))
             except RateLimiterError as error:
-                if error.code != "queue-full" or not time_left:
+                if error.code not in NO_ROOM or not time_left:
                     raise
                 waiter.record(error)
             delay = _retry_delay(backoff, self._connections.in_flight_count())
