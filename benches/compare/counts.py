@@ -4,6 +4,7 @@ System calls are counted by `perf`, which must be allowed to read the kernel's t
 """
 
 import contextlib
+import re
 import subprocess
 
 from harness import loopback_traffic
@@ -26,8 +27,9 @@ def count_events(pids, event, *options):
         return
 
     def stop():
-        count = perf.communicate()[1].strip().partition(",")[0]
-        return int(count) if count.isdigit() else None
+        # Warnings may come before the line with the count.
+        count = re.search(r"^(\d+),", perf.communicate()[1], re.MULTILINE)
+        return int(count[1]) if count else None
 
     with perf:
         perf.stdout.readline()
