@@ -169,7 +169,8 @@ impl<C: CommitSource> Committer<C> {
                 }
                 // The round that is running may have missed the record. The next one cannot.
                 //
-                // Yielding first would save no write, because each owner's records get their own.
+                // There is no yield to let other tasks join this round. They would bring other
+                // owners' records, which need separate writes anyway.
                 let commit = |leader| self.commit(leader);
                 let assist = || self.source.assist_commit();
                 self.shared.group.commit_next(commit, assist).await?;

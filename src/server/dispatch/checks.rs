@@ -365,7 +365,7 @@ impl LateGrants {
 }
 
 /// Returns the task that waits for `grants`. If they are not all durable within the next interval,
-/// it yields those that are durable or out of time, and the others wait again for twice as long.
+/// it yields those that are durable or out of time, and the others wait again, for longer.
 fn release_grants(
     dispatcher: Dispatcher,
     mut grants: LateGrants,
@@ -376,7 +376,8 @@ fn release_grants(
         .checks
         .iter()
         .map(|(_, deadline)| deadline.since(now));
-    // A lone grant holds up no other. A timer of a few milliseconds would cost it a system call.
+    // A lone grant holds up no other, so it is examined only to notice a storage failure. A timer
+    // of a few milliseconds would wake tokio's driver, which costs a system call.
     let longest_interval = if grants.checks.len() == 1 {
         MAX_LATE_GRANT_INTERVAL
     } else {

@@ -1,9 +1,10 @@
 //! A UDP socket for quinn that makes fewer system calls than quinn's own.
 //!
-//! That one is woken after each packet that it sends, only to learn that it is still writable. It
-//! also reads until a read fails. For a lone check, that is a quarter of a node's system calls.
+//! quinn's socket is woken after each packet that it sends, only to learn that it is still writable.
+//! It also reads until a read fails. For a lone check, that is a quarter of a node's system calls.
 //!
-//! It is for Linux only. On some other systems, a read returns one datagram however many are waiting.
+//! This socket is registered for reading only, and takes a short read to mean that it is empty. That
+//! relies on Linux's `recvmmsg`. Some other systems return one datagram however many are waiting.
 
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -19,8 +20,8 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Sleep, sleep};
 
-/// How long a connection waits when the send buffer is full. At 1 Gbit/s, the smallest usual buffer
-/// takes three times as long to drain.
+/// How long a connection waits when the send buffer is full. At 1 Gbit/s, even a small buffer of
+/// 400 kB takes three times as long to drain.
 const SEND_PAUSE: Duration = Duration::from_millis(1);
 
 /// A socket that is registered with the runtime for reading only.
