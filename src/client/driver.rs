@@ -405,9 +405,9 @@ impl CallDriver {
                 // No queue refuses a waiter whose time is up, so the last attempt gets a decision,
                 // unless the node is still overloaded.
                 Err(CallFailure::Refused(
-                    WireError::QueueFull { .. } | WireError::KeyOverloaded { .. },
+                    refusal @ (WireError::QueueFull { .. } | WireError::KeyOverloaded { .. }),
                 )) if !time_left.is_zero() => {
-                    let backoff = retry.back_off(rand::random());
+                    let backoff = retry.on_no_room(&refusal, rand::random());
                     self.hold(target, position, backoff, waits_until).await;
                     context = initial_context.after(self.now().saturating_sub(started_at));
                     continue;

@@ -140,9 +140,11 @@ impl RetryState {
             return self.on_failure(failure, now, jitter);
         }
 
+        // The final error may be an earlier refusal, which says nothing about this failure.
+        let cause = failure.clone().into_error(self.timeout);
         let delay = match self.on_failure(failure, now, jitter) {
             Ok(delay) => delay,
-            Err(error) if self.may_outlast(&error) => {
+            Err(error) if self.may_outlast(&cause) => {
                 self.may_have_counted |= error.may_have_counted();
                 self.params.queued_at = now;
                 self.back_off(jitter)
@@ -150,6 +152,12 @@ impl RetryState {
             Err(error) => return Err(error),
         };
         Ok(delay.min(time_left))
+    }
+
+    /// Returns how long to hold back a waiter that a node has no room for.
+    pub(crate) fn on_no_room(&mut self, refusal: &WireError, jitter: f64) -> Duration {
+        self.remember_if_fail_closed(refusal);
+        self.back_off(jitter)
     }
 
     /// Returns whether a waiter with time left goes on after `error`.
@@ -228,9 +236,7 @@ impl RetryState {
 
     /// Returns the delay before the next attempt, if there is to be one.
     fn on_refusal(&mut self, error: &WireError, jitter: f64) -> Option<Duration> {
-        if error.is_counting_failure() || matches!(error, WireError::KeyOverloaded { .. }) {
-            self.fail_closed_refusal = Some(Box::new(error.clone()));
-        }
+        self.remember_if_fail_closed(error);
         match error {
             WireError::NotOwner { .. } if !self.redirected => {
                 self.redirected = true;
@@ -250,6 +256,12 @@ impl RetryState {
             | WireError::Internal
             | WireError::Unknown => self.try_resend().then(|| self.back_off(jitter)),
             _ => None,
+        }
+    }
+
+    fn remember_if_fail_closed(&mut self, refusal: &WireError) {
+        if refusal.is_counting_failure() || matches!(refusal, WireError::KeyOverloaded { .. }) {
+            self.fail_closed_refusal = Some(Box::new(refusal.clone()));
         }
     }
 
@@ -281,7 +293,7 @@ impl RetryState {
     }
 
     /// Returns the next backoff with jitter added.
-    pub(crate) fn back_off(&mut self, jitter: f64) -> Duration {
+    fn back_off(&mut self, jitter: f64) -> Duration {
         let delay = self.backoff.next_delay();
         // The slot may move again in the meantime.
         self.redirected = false;
@@ -501,6 +513,20 @@ mod tests {
             let error = state.on_failure(failure, START, 0.0).unwrap_err();
             assert!(crate::OnUnavailable::Allow.apply(error).is_err());
         }
+    }
+
+    #[test]
+    fn a_hot_keys_waiter_outlasts_an_outage_but_does_not_fail_open() {
+        let waits_until = START + Duration::from_secs(60);
+        let mut state = call(RequestClass::Repeatable);
+        state.on_no_room(&WireError::KeyOverloaded { retry_ms: 3000 }, 0.0);
+        let mut fail = |failure, now| state.on_waiter_failure(failure, now, waits_until, 0.0);
+
+        let timeout = CallFailure::TimedOut { sent: false };
+        assert!(fail(timeout.clone(), START).is_ok());
+        assert!(fail(CallFailure::Fatal(Error::Closed), START).is_err());
+        let error = fail(timeout, waits_until).unwrap_err();
+        assert!(crate::OnUnavailable::Allow.apply(error).is_err());
     }
 
     #[test]
