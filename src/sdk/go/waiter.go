@@ -95,16 +95,21 @@ func (w *waiter) pollUntilConnected(ctx context.Context, connection *place) (rep
 func (w *waiter) recordPoll(answer reply) (retryAfter time.Duration, keepsWaiting bool) {
 	var failure *Error
 	if errors.As(answer.err, &failure) {
-		w.mayHaveCounted = w.mayHaveCounted || failure.MayHaveCounted
+		w.recordFailure(failure)
 		isOutage := failure.kind == ErrUnavailable && failure.Code != "internal"
-		if isOutage && !failure.mayFailOpen() {
-			w.failedClosed = failure
-		}
 		return failure.RetryAfter, isOutage || hasNoRoom(failure)
 	}
 	result := answer.result
 	w.mayHaveCounted = w.mayHaveCounted || result.Allowed
 	return result.RetryAfter, !result.Allowed || result.hasSource(SourceDegraded)
+}
+
+func (w *waiter) recordFailure(failure *Error) {
+	w.mayHaveCounted = w.mayHaveCounted || failure.MayHaveCounted
+	failsClosed := failure.kind == ErrUnavailable && !failure.mayFailOpen()
+	if failsClosed || failure.Code == "key-overloaded" {
+		w.failedClosed = failure
+	}
 }
 
 // discard cancels the reservation, if any, of a grant that does not end the wait. The next request has
@@ -125,10 +130,11 @@ func (w *waiter) stayAtNode(ctx context.Context) reply {
 	for backoff := initialBackoff; ; backoff = min(2*backoff, maxBackoff) {
 		hadTimeLeft := w.request.waitLeft() > 0
 		answer := w.send(ctx, w.request)
-		if !hasNoRoom(answer.err) || !hadTimeLeft {
+		var failure *Error
+		if !errors.As(answer.err, &failure) || !hasNoRoom(failure) || !hadTimeLeft {
 			return answer
 		}
-		w.mayHaveCounted = w.mayHaveCounted || mayHaveCounted(answer.err)
+		w.recordFailure(failure)
 		delay := retryDelay(backoff, w.client.waitQueues.connections.inFlightCount())
 		sleep(ctx, min(delay, w.request.waitLeft()))
 	}
@@ -157,7 +163,7 @@ func (w *waiter) send(ctx context.Context, req request) reply {
 }
 
 // finalError returns the error of a call whose last request has failed with err. Once a node has said
-// that the policy fails closed, a later outage must not fail open.
+// that the policy fails closed or that the key is hot, a later outage must not fail open.
 func (w *waiter) finalError(err error) error {
 	var last *Error
 	if !errors.As(err, &last) {

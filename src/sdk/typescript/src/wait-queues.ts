@@ -193,6 +193,7 @@ class Waiter {
   #isSending = false;
   #mayHaveCounted = false;
   #failedClosed: UnavailableError | undefined;
+  #hotKeyRefusal: RateLimiterError | undefined;
 
   constructor(wait: Wait, send: Send) {
     this.#wait = wait;
@@ -262,11 +263,15 @@ class Waiter {
     }
   }
 
-  /** Once a node has said that the policy fails closed, a later outage must not fail open. */
+  /** If the policy fails closed or the key was hot, a later outage must not fail open. */
   finalError(error: unknown): unknown {
     if (!(error instanceof UnavailableError)) return error;
     const cause = error.failsClosed ? error : (this.#failedClosed ?? error);
     const mayHaveCounted = this.#mayHaveCounted || error.mayHaveCounted;
+    if (this.#hotKeyRefusal && !cause.failsClosed) {
+      const { message, code } = this.#hotKeyRefusal;
+      return new RateLimiterError(message, { code, cause, mayHaveCounted });
+    }
     if (cause.mayHaveCounted === mayHaveCounted) return cause;
     const { code, retryAfterMs, failsClosed } = cause;
     return outageError(code, { code, cause, retryAfterMs, failsClosed, mayHaveCounted });
@@ -278,6 +283,10 @@ class Waiter {
     this.#isSending = true;
     try {
       return await this.#send(wait, signal);
+    } catch (error) {
+      const isHotKey = error instanceof RateLimiterError && error.code === "key-overloaded";
+      if (isHotKey) this.#hotKeyRefusal = error;
+      throw error;
     } finally {
       this.#isSending = false;
     }

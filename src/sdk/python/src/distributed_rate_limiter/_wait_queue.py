@@ -223,7 +223,7 @@ class _Waiter(Sleeper):
         self.send = send
         self._discard = discard
         self.may_have_counted = False
-        self._fail_closed: UnavailableError | None = None
+        self._fail_closed: RateLimiterError | None = None
 
     def poll(self) -> Operation[AtomicDecision]:
         return self.send(replace(self.request, wait_until=monotonic()))
@@ -235,11 +235,12 @@ class _Waiter(Sleeper):
 
     def record(self, error: RateLimiterError) -> None:
         self.may_have_counted |= error.may_have_counted
-        if isinstance(error, UnavailableError) and not may_fail_open(error):
+        fails_closed = isinstance(error, UnavailableError) and not may_fail_open(error)
+        if fails_closed or error.code == "key-overloaded":
             self._fail_closed = error
 
     def final_error(self, error: RateLimiterError) -> RateLimiterError:
-        """Once a node has said that the policy fails closed, a later outage must not fail open."""
+        """If the policy fails closed or the key was hot, a later outage must not fail open."""
         final = self._fail_closed if self._fail_closed and may_fail_open(error) else error
         final.may_have_counted = self.may_have_counted or error.may_have_counted
         return final
