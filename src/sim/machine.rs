@@ -33,7 +33,7 @@ use crate::invariants::{
     versions,
 };
 use crate::recorder;
-use crate::time::{MIDNIGHT, Millis, now};
+use crate::time::{self, MIDNIGHT, Millis, now};
 
 /// The bound on the error of every wall clock.
 pub(crate) const MAX_CLOCK_ERROR: Millis = 100;
@@ -325,6 +325,7 @@ impl Machine {
 impl Host for Machine {
     fn mono_now(&self) -> MonoTime {
         const UPTIME_AT_START: Millis = 60_000;
+        time::record_read();
         let uptime = UPTIME_AT_START + self.now_after_work() - self.booted_at.get();
         MonoTime::from_ns(uptime * self.nanos_per_milli)
     }

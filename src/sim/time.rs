@@ -11,8 +11,12 @@ pub(crate) const SECOND: Millis = 1000;
 /// start before this time and end after it.
 pub(crate) const MIDNIGHT: Millis = 10 * SECOND;
 
+/// Far more often than all machines together read their clocks in one millisecond, even in a flood.
+const MAX_READS_PER_TICK: u32 = 10_000_000;
+
 thread_local! {
     static NOW: Cell<Millis> = const { Cell::new(0) };
+    static READS_THIS_TICK: Cell<u32> = const { Cell::new(0) };
 }
 
 pub(crate) fn now() -> Millis {
@@ -21,6 +25,21 @@ pub(crate) fn now() -> Millis {
 
 pub(crate) fn tick() {
     NOW.set(now() + 1);
+    READS_THIS_TICK.set(0);
+}
+
+/// Counts that a machine has read its clock.
+///
+/// # Panics
+/// If a task spins while it waits for a deadline. That would block a real worker until the deadline.
+/// Here, time advances only when all tasks have yielded, so the run would never end.
+pub(crate) fn record_read() {
+    let reads = READS_THIS_TICK.get() + 1;
+    READS_THIS_TICK.set(reads % MAX_READS_PER_TICK);
+    assert!(
+        reads < MAX_READS_PER_TICK,
+        "a task spins without yielding; to find it, replay the seed in a debugger"
+    );
 }
 
 pub(crate) async fn sleep(span: Millis) {
