@@ -182,8 +182,13 @@ impl PeerClient {
         last_response.is_some_and(|at| self.clock.now().saturating_sub(at) < span)
     }
 
-    /// Resolves when a request that has failed with [`ForwardError::Overloaded`] may find room.
-    /// Cancel safe.
+    /// Returns whether the budget admits a caller that has `load` checks outstanding.
+    pub fn has_room(&self, load: usize) -> bool {
+        let pending = self.budget.checks.load(Ordering::Relaxed);
+        has_room(pending, self.budget.max_checks, load)
+    }
+
+    /// Resolves when a budget that has no [room](Self::has_room) may have some again. Cancel safe.
     pub async fn wait_for_room(&self) {
         self.budget.room.notified().await;
     }

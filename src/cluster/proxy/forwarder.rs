@@ -230,7 +230,13 @@ impl Forwarder {
             .is_some_and(|it| it.has_responded_within(span))
     }
 
-    /// Resolves when the full queue to `owner` may have room.
+    /// Whether the queue to `owner` has no room for a caller that has `load` checks outstanding.
+    pub(super) fn is_queue_full(&self, owner: NodeId, load: usize) -> bool {
+        self.connection_to(owner)
+            .is_some_and(|it| !it.has_room(load))
+    }
+
+    /// Resolves when the [full](Self::is_queue_full) queue to `owner` may have room.
     pub(super) async fn wait_for_room(&self, owner: NodeId) {
         match self.connection_to(owner) {
             Some(connection) => connection.wait_for_room().await,

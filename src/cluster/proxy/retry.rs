@@ -6,7 +6,7 @@
 //! | connection lost, no response, `ResponseLost` | maybe | retry, unless it is [at most once] |
 //! | no quorum, unless it is the first attempt | no | retry |
 //! | the queue to the owner is full | no | wait briefly for room, then `Overloaded` |
-//! | a queue at the owner is full | no | retry briefly, then `Overloaded` |
+//! | the queue to a relay, or one at the owner, is full | no | retry briefly, then `Overloaded` |
 //! | any other response, such as the refusal of an owner that sheds load | | pass it on |
 //!
 //! A retry starts as soon as a slot moves, or else after a backoff. The loop gives up early only if
@@ -119,16 +119,14 @@ enum Outcome<T> {
     InDoubt,
     /// Not executed, and a retry cannot succeed in time.
     Hopeless,
-    /// Not executed, because a queue of this node is full. That is no outage, so `on_failure` does not
-    /// apply.
+    /// Not executed, because a queue is full, on this node or on another. That is no outage, so
+    /// `on_failure` does not apply.
     Overloaded,
-    /// The same for a queue of the owner.
-    OwnerOverloaded,
 }
 
 impl<T> Outcome<T> {
     const fn is_overloaded(&self) -> bool {
-        matches!(self, Self::Overloaded | Self::OwnerOverloaded)
+        matches!(self, Self::Overloaded)
     }
 
     /// Turns a failure that may be temporary into a reason to retry.
@@ -136,7 +134,6 @@ impl<T> Outcome<T> {
         match self {
             Self::Hopeless
             | Self::Overloaded
-            | Self::OwnerOverloaded
             | Self::Final(Err(
                 WireError::CountsUnavailable { .. }
                 | WireError::Overloaded { .. }
@@ -401,7 +398,6 @@ impl RetryLoop {
             if outcomes.iter().any(|it| matches!(it, Outcome::InDoubt)) {
                 job.unanswered_since.get_or_insert(started);
             }
-            let is_queue_full = matches!(outcomes[0], Outcome::Overloaded);
             let is_overloaded = outcomes.iter().any(Outcome::is_overloaded);
             if let Some(results) = self.conclude(&mut job, outcomes) {
                 return results;
@@ -415,9 +411,13 @@ impl RetryLoop {
                 return self.shed(&job).into();
             };
 
-            match owner.filter(|_| is_queue_full) {
-                Some(owner) => self.wait_for_room(&mut job, owner).await,
-                None => self.back_off(&mut job, destination, is_overloaded).await,
+            // Only the queue to the owner says when it has room again. If another one was full,
+            // waiting for this one would end at once, and the loop would spin.
+            match owner {
+                Some(owner) if is_overloaded && self.forwarder.is_queue_full(owner, job.load) => {
+                    self.wait_for_room(&mut job, owner).await;
+                }
+                _ => self.back_off(&mut job, destination, is_overloaded).await,
             }
 
             if job.remaining() < MIN_RETRY_TIME {
@@ -602,8 +602,8 @@ impl RetryLoop {
                     job.has_met_outage = true;
                     retry.push(position);
                 }
-                Outcome::Overloaded | Outcome::OwnerOverloaded if may_queue => retry.push(position),
-                Outcome::Overloaded | Outcome::OwnerOverloaded => shed.push(position),
+                Outcome::Overloaded if may_queue => retry.push(position),
+                Outcome::Overloaded => shed.push(position),
                 Outcome::Hopeless => failed.push(position),
                 Outcome::InDoubt => {
                     let side_effect = job.request.side_effect();
@@ -808,7 +808,7 @@ impl RetryLoop {
                 Err(WireError::Overloaded { retry_ms })
                     if Duration::from_millis(retry_ms.into()) <= max_queue_wait(Duration::MAX) =>
                 {
-                    Outcome::OwnerOverloaded
+                    Outcome::Overloaded
                 }
                 result => Outcome::Final(result),
             })

@@ -290,8 +290,8 @@ async fn a_request_that_an_owner_answers_too_late_may_have_been_counted() {
 }
 
 /// Three replicas of slot 20. Node 2 owns it, and node 1 cannot reach node 2.
-fn with_broken_link(relay_reaches_owner: bool) -> Cluster {
-    let cluster = Cluster::with_owners(3, ProxyOptions::default());
+fn with_broken_link(relay_reaches_owner: bool, options: ProxyOptions) -> Cluster {
+    let cluster = Cluster::with_owners(3, options);
     let one = cluster.node(1);
     let three = cluster.node(3);
     let replicas = [2, 1, 3].map(NodeId);
@@ -313,7 +313,7 @@ fn with_broken_link(relay_reaches_owner: bool) -> Cluster {
 #[tokio::test]
 async fn checks_for_an_unreachable_owner_are_relayed_through_one_other_replica() {
     for relay_reaches_owner in [true, false] {
-        let cluster = with_broken_link(relay_reaches_owner);
+        let cluster = with_broken_link(relay_reaches_owner, ProxyOptions::default());
         let one = cluster.node(1);
         let two = cluster.node(2);
         let three = cluster.node(3);
@@ -331,9 +331,41 @@ async fn checks_for_an_unreachable_owner_are_relayed_through_one_other_replica()
 }
 
 #[tokio::test]
+async fn a_check_that_finds_the_queue_to_a_relay_full_yields_its_worker() {
+    let options = ProxyOptions {
+        max_checks_per_owner: 1,
+        ..ProxyOptions::default()
+    };
+    let cluster = with_broken_link(true, options);
+    cluster.script("held", &Script::GrantAfterWrite);
+    let one = cluster.node(1);
+    let three = cluster.node(3);
+    // The wrong node answers at the owner's address, so the queue to the owner stays empty.
+    let relay = three.clients.to_string();
+    one.forwarder
+        .set_nodes(&[(NodeId(2), relay.clone()), (NodeId(3), relay)]);
+    one.connect("20:first").await;
+
+    // A check for another unreachable owner fills the queue to the relay.
+    one.set_replicas(30, 2, &[7, 1, 3].map(NodeId));
+    let held = [request("held", "30:a")];
+    let first = one.decide_all(&held, CheckMode::Consume, LONG, Hop::Client);
+    let second = async {
+        while three.backend.counted("30:a") == 0 {
+            tokio::task::yield_now().await;
+        }
+        let first_poll = one.decide(&["20:b"], LONG, Hop::Client).now_or_never();
+        three.backend.release();
+        first_poll
+    };
+    let (_, first_poll) = tokio::join!(first, second);
+    assert_eq!(first_poll, None, "the check has spun until it gave up");
+}
+
+#[tokio::test]
 async fn commands_are_relayed_too() {
     for relay_reaches_owner in [true, false] {
-        let cluster = with_broken_link(relay_reaches_owner);
+        let cluster = with_broken_link(relay_reaches_owner, ProxyOptions::default());
         let one = cluster.node(1);
         let refunded = one.execute(refund("20:a"), LONG, Hop::Client).await;
         let reserved = one.execute(reserve("20:a"), LONG, Hop::Client).await;
