@@ -288,6 +288,7 @@ proptest! {
         engine.activate(&file(&format!("{both} shadow"), &both));
 
         let permits = shadow.parse::<Limit>().unwrap().permits();
+        let mut has_settled = false;
         for (pause_ms, request) in traffic {
             engine.sleep(pause_ms);
             // The model refuses such a cost before it has seen that the reservation is a repeat.
@@ -295,9 +296,16 @@ proptest! {
                 continue;
             }
             let mut response = engine.send("trial", request);
-            let would_deny = !is_allowed(engine.send("model", request));
+            let mut enforcing = engine.send("model", request);
+            has_settled |= matches!(request, Request::Settle { .. });
+            // A new window voids the refunds of open reservations, also under the old limit. So the
+            // old limit may now deny in the model alone, which says nothing about the new one.
+            let cause = decision_of(&mut enforcing).and_then(|it| it.cause());
+            if has_settled && cause.is_some_and(|it| it != limit_cause(shadow)) {
+                break;
+            }
             if let Some(decision) = decision_of(&mut response).filter(|it| it.allowed) {
-                prop_assert_eq!(decision.shadow_denied, would_deny);
+                prop_assert_eq!(decision.shadow_denied, !is_allowed(enforcing));
                 break;
             }
         }
