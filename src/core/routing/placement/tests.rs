@@ -101,6 +101,20 @@ fn forced_load(members: &[PlacementNode]) -> usize {
     load
 }
 
+/// The replicas per unit of weight that are forced on some node because a copyset cannot be split.
+///
+/// Either one of the lightest nodes takes a whole copyset, or the other nodes do without them. For
+/// example, if a zone has a node of weight 16 and five of weight 1, the heavy one may hold it all.
+fn forced_load_of_whole_copysets(members: &[PlacementNode], copyset_slots: usize) -> usize {
+    let lightest = members.iter().map(|it| it.weight).min().unwrap();
+    let mut others = members.to_vec();
+    others.retain(|it| it.weight > lightest);
+    if others.is_empty() {
+        return 0;
+    }
+    forced_load(&others).min(copyset_slots / lightest as usize)
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 16, ..ProptestConfig::with_cases(64) })]
 
@@ -121,6 +135,8 @@ proptest! {
         let owned = |member: &PlacementNode| owned_by(&targets, member.node).count();
         // A partner takes a whole copyset, however light it is.
         let largest_copyset = members.iter().map(owned).max().unwrap() / ROUNDS;
+        let forced = forced_load_of_whole_copysets(&members, largest_copyset);
+        let forced = forced.max(forced_load(&members));
         for member in &members {
             let mut partners = nodes_in(owned_by(&targets, member.node));
             partners.remove(&member.node);
@@ -131,7 +147,7 @@ proptest! {
             prop_assert!(owned(member) <= max_owned);
 
             let held = held_by(&targets, member.node).count();
-            let max_held = forced_load(&members) * weight * 140 / 100 + largest_copyset;
+            let max_held = forced * weight * 140 / 100 + largest_copyset;
             prop_assert!(held <= max_held, "{member:?} holds {held} > {max_held}");
         }
     }
