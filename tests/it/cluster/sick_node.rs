@@ -3,18 +3,37 @@
 use std::thread;
 use std::time::Duration;
 
-use super::{assert_grants_counted, eventually_async, load, policies, random, verify_limits};
+use super::{
+    assert_grants_counted, eventually_async, load, policies, random, verify_limits, workload,
+};
 use crate::support::http::get;
 use crate::support::{Cluster, Freezer, Machine, Storage};
 
 const SICK: usize = 1;
 
-/// Waits until the healthy nodes own all slots, and should do so although the sick one is up.
-async fn wait_until_relieved(cluster: &Cluster) {
-    let address = cluster.address(SICK).to_string();
+/// The node that owns the fewest keys of the standard load. Those are so few that another node may
+/// get clearly more checks than its peers, and such a node stays fit when it is short of CPU.
+async fn least_loaded_node(cluster: &Cluster) -> usize {
+    let admin = cluster.admin(0).await;
+    let mut owners = Vec::new();
+    for number in 0..workload().keys {
+        let found = admin.owner(&format!("key-{number}")).await.unwrap();
+        owners.push(found.owner.unwrap().address.unwrap());
+    }
+    let owned_keys = |&index: &usize| {
+        let address = cluster.address(index).to_string();
+        owners.iter().filter(|&owner| *owner == address).count()
+    };
+    (0..3).min_by_key(owned_keys).unwrap()
+}
+
+/// Waits until the healthy nodes own all slots, and should do so although the `sick` one is up.
+async fn wait_until_relieved(cluster: &Cluster, sick: usize) {
+    let address = cluster.address(sick).to_string();
+    let healthy = (sick + 1) % 3;
     let condition = cluster.wait_until("rid of the sick owner", |views| {
         // The sick node itself may never finish catching up.
-        let view = &views[0];
+        let view = &views[healthy];
         let are_all_up = view.nodes.iter().all(|node| node.state.as_str() == "alive");
         let has_healthy_owner = |run| {
             view.owner_of(run)
@@ -35,7 +54,7 @@ async fn one_nearly_full_disk_refuses_no_key_until_a_quorum_needs_it() {
     let mut check_new_key = |http| get(http, &new_keys.next().unwrap(), &[]).status;
 
     cluster.disk(SICK).unwrap().fill(24 << 20);
-    wait_until_relieved(&cluster).await;
+    wait_until_relieved(&cluster, SICK).await;
     for request in 0..60 {
         assert_eq!(check_new_key(cluster.http(request % 3)), 200);
     }
@@ -56,8 +75,9 @@ async fn a_node_that_keeps_freezing_hands_off_its_slots() {
     let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random("a_node_that_keeps_freezing"));
 
-    let _freezer = Freezer::start(cluster.node(SICK));
-    wait_until_relieved(&cluster).await;
+    let sick = least_loaded_node(&cluster).await;
+    let _freezer = Freezer::start(cluster.node(sick));
+    wait_until_relieved(&cluster, sick).await;
     super::wait_for_decisions(&load, 3_000).await;
 
     let history = verify_limits(load).await;
@@ -67,7 +87,7 @@ async fn a_node_that_keeps_freezing_hands_off_its_slots() {
     // A freeze interrupts about one in fifty.
     let change_plan = || {
         let change = ["override", "set", "long", "acme", "--limit", "5/min"];
-        let (code, output) = cluster.ctl(SICK, &change);
+        let (code, output) = cluster.ctl(sick, &change);
         assert_eq!(code, Some(0), "{output}");
     };
     // Each round spans a cycle of the freezer. Waiting for its end keeps a backlog from growing.
@@ -95,7 +115,7 @@ async fn a_node_with_slow_writes_hands_off_its_slots_and_its_disk_is_named() {
     let load = load(&client, &mut random("a_node_with_slow_writes"));
 
     machine.slow_down();
-    wait_until_relieved(&cluster).await;
+    wait_until_relieved(&cluster, SICK).await;
     let cause = format!("disk of {} is slow", cluster.address(SICK));
     eventually_async(&cause, || cluster.ctl(0, &["status"]).1.contains(&cause)).await;
     super::wait_for_decisions(&load, 3_000).await;
