@@ -23,6 +23,8 @@ type pools struct {
 	fresh *http.Transport
 	// unbounded serves waiters and probes, which have bounds of their own.
 	unbounded *http.Transport
+
+	addressOrder *addressOrder
 }
 
 func newPools(cfg config) pools {
@@ -30,7 +32,7 @@ func newPools(cfg config) pools {
 	const maxConnections = maxOrdinaryRequests + maxUrgentRequests
 	// Connecting may outlast the attempt that needed the connection, and then serves a later one.
 	connectTimeout := max(cfg.timeout, minBackgroundTimeout)
-	dialer := dialer{timeout: connectTimeout, headStart: min(cfg.timeout/8, maxHeadStart)}
+	dialer := dialer{timeout: connectTimeout, headStart: min(cfg.timeout/8, maxHeadStart), order: new(addressOrder)}
 	newPool := func(size int, idleTimeout time.Duration) *http.Transport {
 		return &http.Transport{
 			DialContext:         dialer.dial,
@@ -46,6 +48,8 @@ func newPools(cfg config) pools {
 		calls:     newPool(maxConnections, maxIdle),
 		fresh:     newPool(maxConnections, time.Second),
 		unbounded: newPool(0, maxIdle),
+
+		addressOrder: dialer.order,
 	}
 }
 

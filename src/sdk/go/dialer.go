@@ -3,17 +3,52 @@ package ratelimit
 import (
 	"context"
 	"net"
+	"net/url"
+	"slices"
+	"sync"
 	"time"
 )
 
 // maxHeadStart is the delay between attempts to connect that RFC 8305 recommends.
 const maxHeadStart = 250 * time.Millisecond
 
+const maxLeftAddresses = 16
+
+// An addressOrder sends an address to the back of the line when a connection to it fails or is ended
+// by a node. A node that is frozen, or cut off from its peers, still accepts connections.
+type addressOrder struct {
+	mu   sync.Mutex
+	left []string // the latest is last
+}
+
+func (o *addressOrder) leave(address string) {
+	ip, _, _ := net.SplitHostPort(address)
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	others := slices.DeleteFunc(o.left, func(each string) bool { return each == ip })
+	o.left = append(others[max(len(others)+1-maxLeftAddresses, 0):], ip)
+}
+
+func (o *addressOrder) sort(ips []net.IPAddr) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	slices.SortStableFunc(ips, func(a, b net.IPAddr) int {
+		return slices.Index(o.left, a.String()) - slices.Index(o.left, b.String())
+	})
+}
+
+// isName reports whether an endpoint's host is a name, which may stand for several nodes.
+func isName(endpoint string) bool {
+	u, err := url.Parse(endpoint)
+	return err == nil && net.ParseIP(u.Hostname()) == nil
+}
+
 // A dialer connects to whichever address of a name answers first. A [net.Dialer] tries the addresses
 // of one family in turn, and waits at least two seconds for each, which is longer than most calls.
 type dialer struct {
 	timeout   time.Duration
 	headStart time.Duration // of each address over the next, unless it fails earlier
+	order     *addressOrder
 }
 
 func (d dialer) dial(ctx context.Context, network, address string) (net.Conn, error) {
@@ -27,6 +62,7 @@ func (d dialer) dial(ctx context.Context, network, address string) (net.Conn, er
 	if err != nil {
 		return nil, err
 	}
+	d.order.sort(untried)
 
 	connected := make(chan net.Conn)
 	failed := make(chan error, len(untried))

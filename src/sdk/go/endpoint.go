@@ -208,10 +208,16 @@ func (e *endpoint) attempt(ctx context.Context, r request, deadline time.Time) (
 }
 
 func (e *endpoint) roundTrip(ctx context.Context, r request, deadline time.Time) (*response, *Error) {
-	var isConnected atomic.Bool
+	var conn atomic.Pointer[httptrace.GotConnInfo]
+	var dialed atomic.Pointer[string] // is known before the TLS handshake
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-		GetConn: func(string) { isConnected.Store(false) },
-		GotConn: func(httptrace.GotConnInfo) { isConnected.Store(true) },
+		GetConn: func(string) { conn.Store(nil) },
+		GotConn: func(info httptrace.GotConnInfo) { conn.Store(&info) },
+		ConnectDone: func(_, address string, err error) {
+			if err == nil {
+				dialed.Store(&address)
+			}
+		},
 	})
 
 	// The node gets less time than we have, so that its answer arrives even if the policy fails closed.
@@ -235,9 +241,25 @@ func (e *endpoint) roundTrip(ctx context.Context, r request, deadline time.Time)
 	}
 	maps.Copy(req.Header, r.header)
 
-	resp, err := e.pools.choose(r).RoundTrip(req)
+	pool := e.pools.choose(r)
+	resp, err := pool.RoundTrip(req)
+	used := conn.Load()
 	if err != nil {
-		return nil, e.networkError(ctx, err, isConnected.Load())
+		switch {
+		case used == nil:
+			if address := dialed.Load(); address != nil {
+				e.pools.addressOrder.leave(*address)
+			}
+		case ctx.Err() != context.Canceled:
+			e.pools.addressOrder.leave(used.Conn.RemoteAddr().String())
+			if used.Reused { // The others may lead to the same node, and would each fail a call.
+				pool.CloseIdleConnections()
+			}
+		}
+		return nil, e.networkError(ctx, err, used != nil)
+	}
+	if resp.Close {
+		e.pools.addressOrder.leave(used.Conn.RemoteAddr().String())
 	}
 	defer resp.Body.Close()
 	body, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes))

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net"
 	"net/http"
 	"net/http/httptrace"
 	"reflect"
@@ -29,7 +30,8 @@ const keyOverloaded = `{"status": 409, "code": "key-overloaded", "detail": "the 
 type stub func(*http.Request) string
 
 func (s stub) RoundTrip(r *http.Request) (*http.Response, error) {
-	httptrace.ContextClientTrace(r.Context()).GotConn(httptrace.GotConnInfo{})
+	conn, _ := net.Pipe()
+	httptrace.ContextClientTrace(r.Context()).GotConn(httptrace.GotConnInfo{Conn: conn})
 	status, body := http.StatusOK, s(r)
 	if err := r.Context().Err(); err != nil {
 		return nil, err

@@ -8,11 +8,13 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
 	"net/netip"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -117,6 +119,73 @@ func TestSilentAddressLeavesTimeForTheNext(t *testing.T) {
 		_, err := client.Check(t.Context(), "tokens", newKey())
 		return err == nil
 	})
+}
+
+// failedNode accepts connections at an address, and answers whatever it reads with response.
+func failedNode(t *testing.T, address netip.AddrPort, response string) {
+	listener, err := net.Listen("tcp", address.String())
+	check(t, err)
+	t.Cleanup(func() { listener.Close() })
+	go func() {
+		for conn, err := listener.Accept(); err == nil; conn, err = listener.Accept() {
+			go func() {
+				defer conn.Close()
+				conn.Read(make([]byte, 4096))
+				io.WriteString(conn, response)
+				io.Copy(io.Discard, conn)
+			}()
+		}
+	}()
+}
+
+func TestNameLeadsPastFailedNodesThatAcceptConnections(t *testing.T) {
+	node := netip.MustParseAddrPort(strings.TrimPrefix(cluster.Endpoints[0], "http://"))
+	first, second := [4]byte{127, 0, 0, 2}, [4]byte{127, 0, 0, 3}
+	for fault, c := range map[string]struct{ scheme, response string }{
+		"frozen":          {"http", ""},
+		"frozen with TLS": {"https", ""},
+		"cut off":         {"http", "HTTP/1.1 503 \r\nConnection: close\r\nContent-Length: 0\r\n\r\n"},
+	} {
+		t.Run(fault, func(t *testing.T) {
+			failedNode(t, netip.AddrPortFrom(netip.AddrFrom4(first), node.Port()), c.response)
+			failedNode(t, netip.AddrPortFrom(netip.AddrFrom4(second), node.Port()), c.response)
+			useNameServer(t, first, second, node.Addr().As4())
+			endpoint := fmt.Sprintf("%s://nodes.test:%d", c.scheme, node.Port())
+			client := newClient(t, []string{endpoint}, impatient...)
+			eventually(t, "a check reaches the healthy node", func() bool {
+				_, err := client.Check(t.Context(), "tokens", newKey())
+				return err == nil || errors.Is(err, ratelimit.ErrProtocol) // It does not speak TLS.
+			})
+		})
+	}
+}
+
+func TestSilentPooledConnectionTakesTheOthersWithIt(t *testing.T) {
+	const pooled = 8
+	var connections atomic.Int64
+	var arrived sync.WaitGroup
+	arrived.Add(pooled)
+	service := listen(t, func(conn net.Conn) {
+		isOld := connections.Add(1) <= pooled
+		conn.Read(make([]byte, 4096))
+		if isOld {
+			arrived.Done()
+			arrived.Wait()
+		}
+		io.WriteString(conn, "HTTP/1.1 418 \r\nContent-Length: 0\r\n\r\n")
+		io.Copy(io.Discard, conn)
+	})
+	// A name lets a call make a second attempt.
+	endpoint := strings.Replace(service[0], "127.0.0.1", "localhost", 1)
+	client := newClient(t, []string{endpoint}, ratelimit.WithTimeout(4*time.Second))
+	var calls sync.WaitGroup
+	for range pooled {
+		calls.Go(func() { client.Usage(t.Context(), "p", "k") })
+	}
+	calls.Wait()
+	if _, err := client.Usage(t.Context(), "p", "k"); !errors.Is(err, ratelimit.ErrProtocol) {
+		t.Errorf("got %v instead of the response on a new connection", err)
+	}
 }
 
 func TestResponseThatTricklesTimesOut(t *testing.T) {

@@ -17,6 +17,7 @@ from support import TIMEOUT, Cluster, Connect, eventually, listen, read_message
 from distributed_rate_limiter import Client, UnavailableError
 
 SHORT = 0.4
+CUT_OFF = b"HTTP/1.1 503 \r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
 
 
 class NameServer:
@@ -102,6 +103,31 @@ def test_a_silent_address_leaves_time_for_the_next(
     succeeds_in_time(connect, ["http://nodes.test"], lambda client: client.check("tokens", key))
 
 
+@pytest.mark.parametrize("fault", ["frozen", "cut off"])
+def test_a_name_leads_past_failed_nodes_that_accept_connections(
+    connect: Connect, names: NameServer, cluster: Cluster, key: str, fault: str
+) -> None:
+    def fail(connection: socket.socket) -> None:
+        while read_message(connection):
+            if fault == "cut off":
+                connection.sendall(CUT_OFF)
+
+    with listen(fail) as first, listen(fail) as second:
+        urls = [first, second, cluster.endpoints[0]]
+        names.addresses["nodes.test"] = [("127.0.0.1", urlsplit(url).port or 0) for url in urls]
+        client = connect(["http://nodes.test"], timeout=SHORT, on_unavailable="deny")
+        eventually(lambda: client.check("tokens", key).allowed)
+
+
+def test_a_frozen_address_leaves_time_for_the_next(
+    connect: Connect, names: NameServer, cluster: Cluster, key: str
+) -> None:
+    node = ("127.0.0.1", urlsplit(cluster.endpoints[0]).port or 0)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        names.addresses["nodes.test"] = [frozen.getsockname(), node]
+        succeeds_in_time(connect, ["http://nodes.test"], lambda client: client.check("tokens", key))
+
+
 @pytest.mark.parametrize(
     "call",
     ["Client(URL, **OPTIONS).check('p', 'k')", "run(AsyncClient(URL, **OPTIONS).check('p', 'k'))"],
@@ -160,8 +186,8 @@ def test_a_request_that_trickles_times_out() -> None:
                 data = data[self.send(data) :]
 
     with (
-        patch("distributed_rate_limiter._sync_transport._connect", lambda *_: Congested()),
-        Client("http://node", timeout=0.1) as client,
+        patch("distributed_rate_limiter._sync_transport._connect", lambda *_: (Congested(), ())),
+        Client("http://192.0.2.1", timeout=0.1) as client,
         pytest.raises(UnavailableError),
     ):
         client.check("p", "the-last-bytes")

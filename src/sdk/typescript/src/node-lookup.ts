@@ -36,3 +36,29 @@ export const backgroundLookup: LookupFunction = (host, options, callback) => {
   if (!failing.has(host)) return start();
   void Promise.all(underWay.values()).then(() => backgroundTimer(performance.now(), start));
 };
+
+const MAX_LEFT_ADDRESSES = 16;
+
+/**
+ * Sends an address to the back of the line when a connection to it fails or is ended by a node. A
+ * node that is frozen, or cut off from its peers, still accepts connections.
+ */
+export class AddressOrder {
+  /** The latest is last. */
+  #left: string[] = [];
+
+  leave(address: string | undefined): void {
+    if (!address) return;
+    const others = this.#left.filter((each) => each !== address);
+    this.#left = [...others, address].slice(-MAX_LEFT_ADDRESSES);
+  }
+
+  sorting(lookup: LookupFunction): LookupFunction {
+    const rank = ({ address }: dns.LookupAddress) => this.#left.indexOf(address);
+    return (host, options, callback) =>
+      lookup(host, options, (error, found, family) => {
+        const sorted = Array.isArray(found) ? found.toSorted((a, b) => rank(a) - rank(b)) : found;
+        callback(error, sorted, family);
+      });
+  }
+}

@@ -5,7 +5,7 @@ import https from "node:https";
 import net from "node:net";
 import { createSecureContext } from "node:tls";
 import { ProtocolError } from "./errors.js";
-import { backgroundLookup, sharedLookup } from "./node-lookup.js";
+import { AddressOrder, backgroundLookup, sharedLookup } from "./node-lookup.js";
 import { timeoutWithGrace } from "./timers.js";
 import {
   connectionError,
@@ -22,9 +22,9 @@ const MAX_TRUSTED_IDLE_MS = 1000;
 /** By the wall clock, since the monotonic one may stand still while a process is frozen. */
 const lastUsedAt = new WeakMap<object, number>();
 
-function closeIdleConnections(agent: http.Agent): void {
+function closeIdleConnections(agent: http.Agent, maxIdleMs = -Infinity): void {
   for (const socket of Object.values(agent.freeSockets).flat()) {
-    if (!socket || Date.now() - (lastUsedAt.get(socket) ?? 0) <= MAX_TRUSTED_IDLE_MS) continue;
+    if (!socket || Date.now() - (lastUsedAt.get(socket) ?? 0) <= maxIdleMs) continue;
     // The event takes the socket out of the pool now, and not only once it has closed.
     socket.destroy().emit("agentRemove");
   }
@@ -33,16 +33,17 @@ function closeIdleConnections(agent: http.Agent): void {
 function ignore(): void {}
 
 /** If a name has several addresses, one that is silent leaves half of the time for the others. */
-function connectOptions(timeoutMs: number, isProbe = false) {
+function connectOptions(order: AddressOrder, timeoutMs: number, isProbe = false) {
   const defaultMs = net.getDefaultAutoSelectFamilyAttemptTimeout();
   return {
-    lookup: isProbe ? backgroundLookup : sharedLookup,
+    lookup: order.sorting(isProbe ? backgroundLookup : sharedLookup),
     autoSelectFamilyAttemptTimeout: Math.min(defaultMs, Math.ceil(timeoutMs / 2)),
   };
 }
 
 export function createTransport(tls: TlsOptions = {}): Transport {
   const [ca, cert, key] = [tls.ca, tls.cert, tls.key].map((pem) => pem && Buffer.from(pem));
+  const addressOrder = new AddressOrder();
   const plainAgent = new http.Agent(POOL);
   let secureAgent: https.Agent | undefined;
   const getSecureAgent = () => {
@@ -63,7 +64,7 @@ export function createTransport(tls: TlsOptions = {}): Transport {
       new Promise((resolve, reject) => {
         const isSecure = url.protocol === "https:";
         const agent = isSecure ? getSecureAgent() : plainAgent;
-        if (atMostOnce) closeIdleConnections(agent);
+        if (atMostOnce) closeIdleConnections(agent, MAX_TRUSTED_IDLE_MS);
         // A response may be read only after a freeze, so its time proves nothing.
         const sentAt = Date.now();
         const connectMs = connectsEarly ? timeoutMs / 2 : timeoutMs;
@@ -75,21 +76,33 @@ export function createTransport(tls: TlsOptions = {}): Transport {
           path,
           headers,
           signal,
-          ...connectOptions(connectMs, isProbe),
+          ...connectOptions(addressOrder, connectMs, isProbe),
         });
         let wasSent = request.reusedSocket;
+        // A socket that has been reset no longer knows its address.
+        let dialed: string | undefined;
         if (!wasSent) {
           request.once("socket", (socket) => {
             // If a node responds before it has read the whole request, the write can fail after
             // Node has removed its own listener. An unhandled error would end the process.
             if (!socket.listeners("error").includes(ignore)) socket.on("error", ignore);
             if (!socket.connecting) wasSent = true;
+            socket.once("connect", () => {
+              dialed = socket.remoteAddress;
+            });
             socket.once(isSecure ? "secureConnect" : "connect", () => {
               wasSent = true;
             });
           });
         }
+        const leaveAddress = () => addressOrder.leave(dialed ?? request.socket?.remoteAddress);
+        const leaveNode = () => {
+          leaveAddress();
+          // The other connections may lead to the same node, and would each fail a call.
+          if (request.reusedSocket) closeIdleConnections(agent);
+        };
         const expire = () => {
+          leaveNode();
           reject(timeoutError(wasSent ? timeoutMs + waitMs : connectMs, wasSent));
           request.destroy();
         };
@@ -103,6 +116,7 @@ export function createTransport(tls: TlsOptions = {}): Transport {
         if (isProbe) request.once("socket", (socket) => socket.unref());
         const fail = (cause: NodeJS.ErrnoException) => {
           cancelTimeout();
+          if (!signal?.aborted) leaveNode();
           reject(
             cause.code?.startsWith("HPE_")
               ? new ProtocolError(`${url.origin} does not speak HTTP`, { cause })
@@ -111,6 +125,7 @@ export function createTransport(tls: TlsOptions = {}): Transport {
         };
         request.on("error", fail).on("response", (response) => {
           lastUsedAt.set(response.socket, sentAt);
+          if (response.headers.connection === "close") leaveAddress();
           let text = "";
           response.setEncoding("utf8").on("error", fail);
           response.on("data", (chunk: string) => {

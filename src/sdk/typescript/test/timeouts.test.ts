@@ -8,7 +8,7 @@ import net from "node:net";
 import { after, type TestContext, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client, type ClientOptions, UnavailableError } from "distributed-rate-limiter";
-import { listen, PACKAGE, run, SILENT, startCluster, until } from "./support.js";
+import { listen, PACKAGE, relay, run, SILENT, startCluster, times, until } from "./support.js";
 
 const cluster = await startCluster();
 after(() => cluster.stop());
@@ -84,6 +84,49 @@ sys.stdin.read()`;
 
   nameServer(t, { "nodes.test": ["127.0.0.2", "127.0.0.1"] });
   await succeedsInTime(t, [`http://nodes.test:${port}`], (client) => client.check("tokens", "k"));
+});
+
+/** Accepts connections at `address`, on the node's port. */
+async function failedNode(t: TestContext, address: string, response: string) {
+  const server = net.createServer((socket) => {
+    socket.on("error", () => {}).on("data", () => socket.write(response));
+  });
+  await once(server.listen(Number(port), address), "listening");
+  t.after(() => server.close());
+}
+
+for (const [fault, scheme, response] of [
+  ["frozen", "http", ""],
+  ["frozen", "https", ""],
+  ["cut off", "http", "HTTP/1.1 503 \r\nConnection: close\r\nContent-Length: 0\r\n\r\n"],
+] as const) {
+  test(`a name leads past nodes that are ${fault}, over ${scheme}`, async (t) => {
+    await failedNode(t, "127.0.0.3", response);
+    await failedNode(t, "127.0.0.4", response);
+    nameServer(t, { "nodes.test": ["127.0.0.3", "127.0.0.4", "127.0.0.1"] });
+    const client = connect(t, [`${scheme}://nodes.test:${port}`]);
+    // The healthy node does not speak TLS, which shows that it was reached.
+    const isReached = (error: unknown) => !(error instanceof UnavailableError);
+    await until(() => client.check("tokens", "k").then(Boolean, isReached));
+  });
+}
+
+test("a frozen address leaves time for the next", async (t) => {
+  await failedNode(t, "127.0.0.3", "");
+  nameServer(t, { "nodes.test": ["127.0.0.3", "127.0.0.1"] });
+  await succeedsInTime(t, [`http://nodes.test:${port}`], (client) => client.check("tokens", "k"));
+});
+
+test("a pooled connection that is silent takes the others with it", async (t) => {
+  const service = await relay(t, node);
+  const client = connect(t, [service.url], { timeoutMs: 1000 });
+  await until(async () => {
+    await times(8, () => client.usage("tokens", "k").catch(() => {}));
+    return service.sockets.size >= 8;
+  });
+  for (const socket of service.sockets) socket.unpipe().resume();
+  await assert.rejects(client.check("tokens", "k"), UnavailableError);
+  await client.check("tokens", "k");
 });
 
 test("probes of names that cannot be resolved let the process exit", async () => {

@@ -21,9 +21,9 @@ from ._http import (
 )
 from ._keepalive import enable_keepalive
 from ._operation import Operation, Reply, T, Turn, abandon
-from ._resolver import Address, resolve
+from ._resolver import Address, AddressOrder, Peer, resolve
 
-_Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+_Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter, Peer]
 
 MIN_GRACE = 0.002
 MAX_GRACE = 0.25
@@ -189,7 +189,6 @@ class AsyncTransport:
             return [*responses]
         except (AttemptFailed, ProtocolError) as failure:
             slot.record_failure(failure)
-            self._close_idle(attempts[0].endpoint)
             return [failure] * len(attempts)
         finally:
             slot.release()
@@ -197,7 +196,8 @@ class AsyncTransport:
     async def _exchange(self, attempt: Attempt, slot: Slot) -> Response:
         endpoint = attempt.endpoint
         max_idle_time = attempt.request.max_idle_time
-        connection = self._take_idle(endpoint, max_idle_time) if max_idle_time else None
+        pooled = self._take_idle(endpoint, max_idle_time) if max_idle_time else None
+        connection = pooled
         response = None
         watcher = None
         try:
@@ -206,7 +206,7 @@ class AsyncTransport:
                 async with self._timeout_with_grace(connect_deadline):
                     connection = await self._connect(endpoint, connect_deadline)
                 enable_keepalive(connection[1].get_extra_info("socket"))
-            reader, writer = connection
+            reader, writer, peer = connection
             slot.record_connection()
             response_deadline = attempt.deadline + attempt.request.wait_left()
             async with self._timeout_with_grace(response_deadline) as timeout:
@@ -216,8 +216,14 @@ class AsyncTransport:
                 parser = ResponseParser(endpoint)
                 while response is None:
                     response = parser.feed(await reader.read(READ_SIZE))
+                if not response.keep_alive:
+                    endpoint.address_order.leave(peer)
                 return response
         except OSError as error:
+            if connection:
+                endpoint.address_order.leave(connection[2])
+            if pooled:  # The others may lead to the same node, and would each fail a call.
+                self._close_idle(endpoint)
             raise AttemptFailed(error, sent=connection is not None) from error
         finally:
             if watcher:
@@ -230,27 +236,37 @@ class AsyncTransport:
 
     async def _connect(self, endpoint: Endpoint, deadline: float) -> _Connection:
         addresses = await asyncio.wrap_future(resolve(endpoint.host, endpoint.port))
-        return await asyncio.open_connection(
-            sock=await self._connect_to_any(addresses, deadline),
-            ssl=endpoint.tls,
-            server_hostname=endpoint.host if endpoint.tls else None,
-        )
+        connection, peer = await self._connect_to_any(endpoint.address_order, addresses, deadline)
+        try:
+            reader, writer = await asyncio.open_connection(
+                sock=connection,
+                ssl=endpoint.tls,
+                server_hostname=endpoint.host if endpoint.tls else None,
+            )
+        except BaseException:
+            endpoint.address_order.leave(peer)
+            raise
+        return reader, writer, peer
 
-    async def _connect_to_any(self, addresses: list[Address], deadline: float) -> socket.socket:
+    async def _connect_to_any(
+        self, order: AddressOrder, addresses: list[Address], deadline: float
+    ) -> tuple[socket.socket, Peer]:
         """Tries the addresses in turn. A silent one leaves half of the time for the others."""
-        for address in addresses[:-1]:
+        *others, last = order.sort(addresses)
+        for address in others:
             with suppress(OSError):
                 async with self._timeout_with_grace(halfway_to(deadline)):
                     return await self._connect_to(address)
-        return await self._connect_to(addresses[-1])
+            order.leave(address[4])
+        return await self._connect_to(last)
 
-    async def _connect_to(self, address: Address) -> socket.socket:
+    async def _connect_to(self, address: Address) -> tuple[socket.socket, Peer]:
         family, kind, protocol, _, target = address
         connection = socket.socket(family, kind, protocol)
         try:
             connection.setblocking(False)
             await self.loop.sock_connect(connection, target)
-            return connection
+            return connection, target
         except BaseException:
             connection.close()
             raise
@@ -274,17 +290,17 @@ class AsyncTransport:
     def _take_idle(self, endpoint: Endpoint, max_idle_time: float) -> _Connection | None:
         idle = self._idle[endpoint]
         while idle:
-            (reader, writer), idle_since = idle.pop()
+            (reader, writer, peer), idle_since = idle.pop()
             is_recent = 0 <= time.time() - idle_since < max_idle_time
             if is_recent and not reader.at_eof() and not writer.is_closing():
-                return reader, writer
+                return reader, writer, peer
             writer.transport.abort()
         return None
 
     def _close_idle(self, endpoint: Endpoint) -> None:
         idle = self._idle[endpoint]
         while idle:
-            (_, writer), _ = idle.pop()
+            (_, writer, _), _ = idle.pop()
             writer.transport.abort()
 
 

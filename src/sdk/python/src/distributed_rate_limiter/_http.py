@@ -17,6 +17,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from ._errors import ProtocolError, RateLimiterError
+from ._resolver import AddressOrder
 
 MAX_HEAD_SIZE = 64 * 1024
 MAX_RESPONSE_SIZE = 16 * 1024 * 1024
@@ -132,6 +133,7 @@ class Endpoint:
         self.host = parts.hostname
         self.port = parts.port or (443 if secure else 80)
         self.tls = (tls or ssl.create_default_context()) if secure else None
+        self.address_order = AddressOrder()
         self._prefix = parts.path.rstrip("/")
         self._headers = f"Host: {parts.netloc}\r\n"
         if token:

@@ -14,10 +14,32 @@ from typing import Any, TypeAlias
 
 from ._fork import PerProcess
 
-Address: TypeAlias = tuple[socket.AddressFamily, socket.SocketKind, int, str, tuple[Any, ...]]
+Peer: TypeAlias = tuple[Any, ...]
+"""What `getpeername` returns."""
+Address: TypeAlias = tuple[socket.AddressFamily, socket.SocketKind, int, str, Peer]
 """An entry of the list that `getaddrinfo` returns."""
 
+MAX_LEFT_ADDRESSES = 16
+
 _lookups = PerProcess(dict[tuple[str, int], Future[list[Address]]])
+
+
+class AddressOrder:
+    """Sends an address to the back of the line when a connection to it fails or is ended by a node.
+
+    A node that is frozen, or cut off from its peers, still accepts connections.
+    """
+
+    def __init__(self) -> None:
+        self._left: list[Peer] = []  # The latest is last.
+
+    def leave(self, peer: Peer) -> None:
+        others = [each for each in self._left if each != peer]
+        self._left = [*others, peer][-MAX_LEFT_ADDRESSES:]
+
+    def sort(self, addresses: list[Address]) -> list[Address]:
+        left = self._left
+        return sorted(addresses, key=lambda each: left.index(each[4]) if each[4] in left else -1)
 
 
 def resolve(host: str, port: int) -> Future[list[Address]]:
@@ -35,7 +57,7 @@ def resolve(host: str, port: int) -> Future[list[Address]]:
         finally:
             del lookups[host, port]
 
-    if not _is_ip_address(host):
+    if not is_ip_address(host):
         with suppress(RuntimeError):  # No thread can be started, so a late answer must do.
             threading.Thread(target=look_up, name="ratelimit-resolver", daemon=True).start()
             return lookup
@@ -43,7 +65,7 @@ def resolve(host: str, port: int) -> Future[list[Address]]:
     return lookup
 
 
-def _is_ip_address(host: str) -> bool:
+def is_ip_address(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:

@@ -31,6 +31,7 @@ from ._errors import (
 from ._fork import PerProcess
 from ._http import AttemptFailed, Endpoint, Request, Response
 from ._operation import Operation, Reply, T
+from ._resolver import is_ip_address
 
 MAX_REQUESTS = 5
 MAX_RESENDS = 2
@@ -52,7 +53,8 @@ class Channel:
     ) -> None:
         self.background_timeout = max(timeout, MIN_BACKGROUND_TIMEOUT)
         self._timeout = timeout
-        self._has_alternative = len(endpoints) > 1
+        # A name may stand for several nodes.
+        self._has_alternative = len(endpoints) > 1 or not is_ip_address(endpoints[0].host)
         self._balancer = PerProcess(partial(Balancer, endpoints, rebalance_interval))
         self.times_closed = 0
 

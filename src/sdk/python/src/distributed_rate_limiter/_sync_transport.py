@@ -7,6 +7,7 @@ import time
 from collections import defaultdict, deque
 from concurrent import futures
 from contextlib import suppress
+from typing import TypeAlias
 
 from ._batch import WATCH_INTERVAL, Attempt, Batcher, halfway_to, merge, split
 from ._connection_limit import MAX_CONNECTIONS, ConnectionLimits, Slot
@@ -21,7 +22,9 @@ from ._http import (
 )
 from ._keepalive import enable_keepalive
 from ._operation import Operation, Reply, T, Turn, abandon
-from ._resolver import Address, resolve
+from ._resolver import Address, AddressOrder, Peer, resolve
+
+_Connection: TypeAlias = tuple[socket.socket, Peer]
 
 
 class _Mailbox:
@@ -42,7 +45,7 @@ class _Mailbox:
 
 class SyncTransport:
     def __init__(self) -> None:
-        self._idle = defaultdict[Endpoint, deque[tuple[socket.socket, float]]](deque)
+        self._idle = defaultdict[Endpoint, deque[tuple[_Connection, float]]](deque)
         self._limits = ConnectionLimits()
         self._batcher = Batcher[_Mailbox]()
         self._lock = threading.Lock()
@@ -134,7 +137,6 @@ class SyncTransport:
             return [*responses]
         except (AttemptFailed, ProtocolError) as failure:
             slot.record_failure(failure)
-            self._close_idle(attempts[0].endpoint)
             return [failure] * len(attempts)
         finally:
             slot.release()
@@ -144,8 +146,8 @@ class SyncTransport:
         deadline = attempt.deadline
         try:
             max_idle_time = attempt.request.max_idle_time
-            connection = self._take_idle(endpoint, max_idle_time) if max_idle_time else None
-            connection = connection or _connect(endpoint, attempt.connect_deadline())
+            pooled = self._take_idle(endpoint, max_idle_time) if max_idle_time else None
+            connection, peer = pooled or _connect(endpoint, attempt.connect_deadline())
         except OSError as error:
             raise AttemptFailed(error, sent=False) from error
         slot.record_connection()
@@ -158,31 +160,36 @@ class SyncTransport:
             parser = ResponseParser(endpoint)
             while response is None:
                 response = parser.feed(_receive(connection, attempt, response_deadline))
+            if not response.keep_alive:
+                endpoint.address_order.leave(peer)
             return response
         except OSError as error:
+            endpoint.address_order.leave(peer)
+            if pooled:  # The others may lead to the same node, and would each fail a call.
+                self._close_idle(endpoint)
             raise AttemptFailed(error, sent=True) from error
         finally:
             idle = self._idle[endpoint]
             if response and response.keep_alive and len(idle) < MAX_CONNECTIONS:
-                idle.append((connection, time.time()))
+                idle.append(((connection, peer), time.time()))
             else:
                 connection.close()
 
-    def _take_idle(self, endpoint: Endpoint, max_idle_time: float) -> socket.socket | None:
+    def _take_idle(self, endpoint: Endpoint, max_idle_time: float) -> _Connection | None:
         while True:
             try:
-                connection, idle_since = self._idle[endpoint].pop()
+                (connection, peer), idle_since = self._idle[endpoint].pop()
             except IndexError:
                 return None
             if 0 <= time.time() - idle_since < max_idle_time and _is_open(connection):
-                return connection
+                return connection, peer
             connection.close()
 
     def _close_idle(self, endpoint: Endpoint) -> None:
         # This must not read: after a fork, the parent is still using these connections.
         with suppress(IndexError):
             while True:
-                connection, _ = self._idle[endpoint].pop()
+                (connection, _), _ = self._idle[endpoint].pop()
                 connection.close()
 
 
@@ -197,36 +204,39 @@ def _follow(attempt: Attempt, mailbox: _Mailbox) -> Reply:
     return timeout
 
 
-def _connect(endpoint: Endpoint, deadline: float) -> socket.socket:
+def _connect(endpoint: Endpoint, deadline: float) -> _Connection:
     addresses = resolve(endpoint.host, endpoint.port).result(deadline - time.monotonic())
-    connection = _connect_to_any(addresses, deadline)
+    connection, peer = _connect_to_any(endpoint.address_order, addresses, deadline)
     try:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         enable_keepalive(connection)
         if endpoint.tls:
             connection.settimeout(_time_left(deadline))
-            return endpoint.tls.wrap_socket(connection, server_hostname=endpoint.host)
-        return connection
+            return endpoint.tls.wrap_socket(connection, server_hostname=endpoint.host), peer
+        return connection, peer
     except BaseException:
+        endpoint.address_order.leave(peer)
         connection.close()
         raise
 
 
-def _connect_to_any(addresses: list[Address], deadline: float) -> socket.socket:
+def _connect_to_any(order: AddressOrder, addresses: list[Address], deadline: float) -> _Connection:
     """Tries the addresses in turn. A silent one leaves half of the time for the others."""
-    for address in addresses[:-1]:
+    *others, last = order.sort(addresses)
+    for address in others:
         with suppress(OSError):
             return _connect_to(address, halfway_to(deadline))
-    return _connect_to(addresses[-1], deadline)
+        order.leave(address[4])
+    return _connect_to(last, deadline)
 
 
-def _connect_to(address: Address, deadline: float) -> socket.socket:
+def _connect_to(address: Address, deadline: float) -> _Connection:
     family, kind, protocol, _, target = address
     connection = socket.socket(family, kind, protocol)
     try:
         connection.settimeout(_time_left(deadline))
         connection.connect(target)
-        return connection
+        return connection, target
     except BaseException:
         connection.close()
         raise
