@@ -15,7 +15,7 @@ use tokio::sync::{Notify, watch};
 
 use super::Client;
 use super::admin::Admin;
-use super::conn::{Dialer, Endpoint, EstablishedSession};
+use super::conn::{CertificateReloader, Dialer, Endpoint, EstablishedSession};
 use super::denial_cache::DenialCache;
 use super::driver::CallDriver;
 use super::options::{CallOptions, OnUnavailable, RetryPolicy, Routing};
@@ -51,6 +51,7 @@ pub const DEFAULT_REBALANCE_INTERVAL: Duration = Duration::from_secs(60);
 pub struct ClientBuilder {
     endpoints: Vec<Endpoint>,
     tls: Option<Credentials>,
+    reloader: Option<CertificateReloader>,
     udp: UdpOptions,
     options: CallOptions,
     connections: usize,
@@ -67,6 +68,7 @@ impl Default for ClientBuilder {
         Self {
             endpoints: Vec::new(),
             tls: None,
+            reloader: None,
             udp: UdpOptions::default(),
             options: CallOptions::default(),
             connections: DEFAULT_CONNECTIONS,
@@ -119,7 +121,13 @@ impl ClientBuilder {
     }
 
     /// Sets the CA to trust and the client certificate to present.
+    ///
+    /// If a client or admin certificate was [loaded from files](Credentials::load), the client
+    /// [reads them again](Credentials::reload) whenever it opens a connection, so a renewal needs
+    /// no restart. If they are unusable, it keeps the old certificate, and logs a warning at most
+    /// once a minute. A new CA, or a certificate with another name, does need a restart.
     pub fn tls(mut self, credentials: Credentials) -> Self {
+        self.reloader = CertificateReloader::new(&credentials);
         self.tls = Some(credentials);
         self
     }
@@ -325,11 +333,12 @@ impl ClientBuilder {
             endpoint.parse()?;
         }
         let tls = self.tls.as_ref().ok_or(ConnectError::NoTls)?;
-        Ok(Dialer::new(
+        let dialer = Dialer::new(
             self.endpoints.clone(),
             client_config(tls, alpn, self.udp)?,
             revocations_of(tls).clone(),
-        ))
+        );
+        Ok(dialer.reloading(self.reloader.clone()))
     }
 
     fn start(self, dialer: Dialer, session: Option<EstablishedSession>) -> Client {

@@ -14,7 +14,7 @@ use ratelimit_core::telemetry::{LogThrottle, error_chain};
 use ratelimit_core::types::Source;
 
 /// The shortest time from a warning or a recovery to the next warning.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+pub(crate) const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The callback of [`ClientBuilder::on_outcome`](crate::ClientBuilder::on_outcome).
 #[derive(Clone)]

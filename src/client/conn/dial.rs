@@ -26,6 +26,7 @@ use ratelimit_transport::{
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::reloader::CertificateReloader;
 use super::stream::{StreamError, read_frame};
 
 /// The timeout for one address. It tolerates three consecutive lost packets on a slow path.
@@ -189,6 +190,7 @@ pub(crate) struct Dialer {
     address_order: Option<RandomState>,
     config: ClientConfig,
     revocations: Revocations,
+    reloader: Option<CertificateReloader>,
     handshake: Handshake,
     bind_ip: Option<IpAddr>,
 }
@@ -212,9 +214,15 @@ impl Dialer {
             address_order: None,
             config,
             revocations,
+            reloader: None,
             handshake: Handshake::client(),
             bind_ip: None,
         }
+    }
+
+    /// Sets what reads the certificate's files again before each dial.
+    pub(crate) fn reloading(self, reloader: Option<CertificateReloader>) -> Self {
+        Self { reloader, ..self }
     }
 
     /// Sets the handshake and the source address with which a node connects to its peers.
@@ -245,7 +253,9 @@ impl Dialer {
 
     /// Returns a dialer with the same credentials for a single node.
     pub(crate) fn for_node(&self, node: NodeId, address: Endpoint) -> Self {
-        Self::new(vec![address], self.config.clone(), self.revocations.clone()).expecting(node)
+        Self::new(vec![address], self.config.clone(), self.revocations.clone())
+            .reloading(self.reloader.clone())
+            .expecting(node)
     }
 
     /// Tries every address of every endpoint once. Cancel safe.
@@ -260,6 +270,10 @@ impl Dialer {
         excluded: &BTreeSet<SocketAddr>,
         extra_endpoints: Vec<Endpoint>,
     ) -> Result<EstablishedSession, ConnectError> {
+        if let Some(reloader) = self.reloader.clone() {
+            reloader.reload().await;
+        }
+
         let mut endpoints = self.endpoints.iter().cloned().chain(extra_endpoints);
         let mut addresses: Vec<ResolvedAddress> = Vec::new();
         let mut tried = 0;

@@ -12,6 +12,7 @@ mod connecting;
 mod connection_loss;
 mod failover;
 pub(crate) mod fake_node;
+mod renewal;
 mod reservations;
 mod routing;
 mod waiting;

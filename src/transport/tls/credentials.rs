@@ -162,6 +162,7 @@ impl Credentials {
     }
 
     /// Reads the certificate and key again. New connections use them; open ones are unaffected.
+    /// A client with a client or admin certificate does this by itself whenever it connects.
     ///
     /// Returns whether the certificate changed. Credentials that were not loaded from files never
     /// do.
@@ -428,6 +429,11 @@ fn derive_reset_secret(private_key: &PrivateKeyDer<'_>) -> ring::hmac::Tag {
     use ring::hmac::{HMAC_SHA256, Key, sign};
     let key = Key::new(HMAC_SHA256, private_key.secret_der());
     sign(&key, b"ratelimit stateless reset 1")
+}
+
+/// Whether `credentials` have a certificate from files, which [`Credentials::reload`] can replace.
+pub const fn is_reloadable(credentials: &Credentials) -> bool {
+    credentials.dir.is_some() && credentials.identity.is_some()
 }
 
 /// The revocation lists that all clones of `credentials` share.

@@ -17,7 +17,7 @@ mod tests;
 pub mod web;
 
 pub(crate) use client::client_tls;
-pub use credentials::{Credentials, expiries_of, reset_secret_of, revocations_of};
+pub use credentials::{Credentials, expiries_of, is_reloadable, reset_secret_of, revocations_of};
 pub use expiry::CertExpiry;
 pub use remote::{RemoteIdentity, certificate_name};
 pub(crate) use revocation::RevocationList;
