@@ -64,7 +64,7 @@ def ratelimitctl(*arguments, check=True):
     return subprocess.run(command, capture_output=True, text=True, check=check)
 
 
-def write_config(https, needs_token, settings):
+def write_config(https, needs_token, needs_certificate, settings):
     """Writes certificates, tokens and node.toml to the current directory. Returns the tokens."""
     ratelimitctl("certs", "init", "--dir", "certs")
     for role in ("client", "admin"):
@@ -77,6 +77,8 @@ def write_config(https, needs_token, settings):
     if https:
         config += 'tls_cert = "web/node.pem"\ntls_key = "web/node.key"\n'
         config += 'probe_listen = "127.0.0.1:0"\n'
+    if needs_certificate:
+        config += 'tls_client_ca = "certs/ca.pem"\n'
     for role, token in tokens.items():
         Path(f"{role}.token").write_text(token)
         config += f'[[http.tokens]]\nfile = "{role}.token"\nrole = "{role}"\n'
@@ -112,7 +114,14 @@ def is_ready(status, node_count):
 
 
 @contextlib.contextmanager
-def run_cluster(node_count, policies=POLICIES, https=False, needs_token=False, settings=""):
+def run_cluster(
+    node_count,
+    policies=POLICIES,
+    https=False,
+    needs_token=False,
+    settings="",
+    needs_certificate=False,
+):
     """Runs a cluster, and yields its description once it is ready."""
     with contextlib.ExitStack() as cleanup:
         directory = cleanup.enter_context(tempfile.TemporaryDirectory())
@@ -123,7 +132,7 @@ def run_cluster(node_count, policies=POLICIES, https=False, needs_token=False, s
         nodes = []
 
         with contextlib.chdir(directory):
-            tokens = write_config(https, needs_token, settings)
+            tokens = write_config(https, needs_token, needs_certificate, settings)
             Path("limits.toml").write_text(policies)
             for index, port in enumerate(ports):
                 node = start_node(f"node-{index}", port, join if index else create)
@@ -258,6 +267,9 @@ async def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=1)
     parser.add_argument("--secure", action="store_true", help="use HTTPS and require a token")
+    parser.add_argument(
+        "--mutual", action="store_true", help="with --secure, require a certificate"
+    )
     parser.add_argument("--dev", action="store_true", help="run the cluster of tools/dev")
     parser.add_argument("--policies", metavar="FILE", help="with --dev, serve these policies")
     options = parser.parse_args()
@@ -265,7 +277,12 @@ async def main():
         exec_dev_cluster(options.policies)
 
     with contextlib.ExitStack() as cleanup:
-        nodes = run_cluster(options.nodes, https=options.secure, needs_token=options.secure)
+        nodes = run_cluster(
+            options.nodes,
+            https=options.secure,
+            needs_token=options.secure,
+            needs_certificate=options.mutual,
+        )
         cluster = cleanup.enter_context(nodes)
         if not options.secure:
             control = Control(cluster, cleanup)

@@ -105,6 +105,7 @@ func TestExamples(t *testing.T) {
 	} {
 		check(t, os.WriteFile(filepath.Join(directory, name), []byte(content), 0o600))
 	}
+	check(t, os.Symlink(dev.Certs, filepath.Join(directory, "certs")))
 
 	script := commands +
 		"go test -vet=off -timeout=2m -coverprofile=coverage\n" +

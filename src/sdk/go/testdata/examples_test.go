@@ -69,6 +69,10 @@ func TestFunctions(t *testing.T) {
 	_, err = failingOpen.Check(t.Context(), "api", "alice")
 	check(err)
 
+	secure, err := newSecureLimiter(nil)
+	check(err)
+	secure.Close()
+
 	for _, server := range []*grpc.Server{newServer(limiter), serverLimitedByAddress(limiter)} {
 		listener, err := net.Listen("tcp", "127.0.0.1:0")
 		check(err)

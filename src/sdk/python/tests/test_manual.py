@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -18,7 +19,9 @@ SDK = Path(__file__).parents[1]
 POLICIES = ROOT / "config/limits.toml"
 PAGES = ROOT / "src/docs/sdks"
 FIRST_PAGE = (PAGES / "python.md").read_text()
-CLIENT = (PAGES / "clients.md").read_text()
+CLIENT, RENEWAL, REST_OF_CLIENT = re.split(
+    r"\n## (?:Renewing a client certificate|Errors)\n", (PAGES / "clients.md").read_text()
+)
 MIDDLEWARE = (PAGES / "middleware.md").read_text()
 TESTING = (ROOT / "src/docs/guides/testing.md").read_text()
 # The parts cover the whole of their page, and each has its test below.
@@ -102,6 +105,21 @@ with unittest.TestCase().assertLogs("denials") as logged:
     denied = TestClient(app).get("/search", headers={"x-user": "eve"})
 assert logged.output == ["WARNING:denials:denied policy=api key='eve' cause=admin_block"]
 assert denied.json()["detail"].startswith("Access is blocked.")
+"""
+
+RENEW = """
+import asyncio, shutil, sys, unittest
+from distributed_rate_limiter import AsyncClient, UnauthorizedError
+
+raises = unittest.TestCase().assertRaises
+async_limiter = AsyncClient(tls=lambda: tls)
+raises(UnauthorizedError, limiter.check, "load", "k")
+shutil.copy(sys.argv[1] + "/client.pem", "certs")
+raises(ssl.SSLError, load_certificate)
+shutil.copy(sys.argv[1] + "/client.key", "certs")
+load_certificate()
+assert limiter.check("load", "k")
+assert asyncio.run(async_limiter.check("load", "k"))
 """
 
 # What uses the example in each section of "Replacing Redis".
@@ -282,7 +300,26 @@ def test_the_readme_quotes_the_first_page() -> None:
 
 
 def test_the_examples_of_the_client_run(cluster_with_all_policies: Cluster, tmp_path: Path) -> None:
-    run_examples(CLIENT, "assert decision.allowed", cluster_with_all_policies, tmp_path)
+    run_examples(
+        CLIENT + REST_OF_CLIENT, "assert decision.allowed", cluster_with_all_policies, tmp_path
+    )
+
+
+def test_a_certificate_is_renewed_without_a_restart(tmp_path: Path) -> None:
+    with start_cluster("--secure", "--mutual") as node:
+        # A certificate from another CA stands for one that has expired.
+        ctl = Path(os.environ["RATELIMIT_BIN_DIR"], "ratelimitctl")
+        certs = tmp_path / "certs"
+        subprocess.run([ctl, "certs", "init", "--dir", certs], check=True)
+        subprocess.run([ctl, "certs", "client", "old", "--dir", certs, "--force"], check=True)
+        shutil.copy(f"{node.certs}/ca.pem", certs)
+        [example] = code_blocks(RENEWAL)
+        environment = without_our_variables() | {
+            "RATELIMIT_ENDPOINTS": node.endpoints[0],
+            "RATELIMIT_TOKEN": node.admin_token,
+        }
+        command = [sys.executable, "-c", LONG_DEFAULT_TIMEOUT + example + RENEW, node.certs]
+        subprocess.run(command, cwd=tmp_path, env=environment, check=True)
 
 
 def test_the_examples_of_frameworks_run(cluster_with_all_policies: Cluster, tmp_path: Path) -> None:

@@ -42,16 +42,18 @@ function connectOptions(order: AddressOrder, timeoutMs: number, isProbe = false)
 }
 
 export function createTransport(tls: TlsOptions = {}): Transport {
-  const [ca, cert, key] = [tls.ca, tls.cert, tls.key].map((pem) => pem && Buffer.from(pem));
   const addressOrder = new AddressOrder();
   const plainAgent = new http.Agent(POOL);
-  let secureAgent: https.Agent | undefined;
+  // A resumed session would keep the identity of a certificate that has since been renewed.
+  const secureAgent = new https.Agent({ ...POOL, maxCachedSessions: 0 });
+  let parsed: TlsOptions[keyof TlsOptions][] | undefined;
   const getSecureAgent = () => {
+    const current = [tls.ca, tls.cert, tls.key];
+    if (parsed?.every((pem, index) => pem === current[index])) return secureAgent;
     // Without a shared context, Node parses the certificates again for every connection.
-    secureAgent ??= new https.Agent({
-      ...POOL,
-      secureContext: createSecureContext({ ca, cert, key }),
-    });
+    const [ca, cert, key] = current.map((pem) => pem && Buffer.from(pem));
+    secureAgent.options.secureContext = createSecureContext({ ca, cert, key });
+    parsed = current;
     return secureAgent;
   };
   return {
@@ -141,7 +143,7 @@ export function createTransport(tls: TlsOptions = {}): Transport {
       }),
     close() {
       plainAgent.destroy();
-      secureAgent?.destroy();
+      secureAgent.destroy();
     },
   };
 }

@@ -24,7 +24,7 @@ export interface ClientOptions {
   token?: string;
   /**
    * The certificates for HTTPS endpoints. This option works only on Node, and cannot be combined
-   * with `fetch`.
+   * with `fetch`. To renew a certificate, assign `cert` and `key` on the same object.
    */
   tls?: TlsOptions;
   /**

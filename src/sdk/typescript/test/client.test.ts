@@ -485,6 +485,17 @@ test("closing the client ends its calls", async (t) => {
   await until(() => silent.sockets.size === 0);
 });
 
+test("a certificate can be renewed in the object that the client was given", async (t) => {
+  const secure = await startCluster("--secure", "--mutual");
+  t.after(() => secure.stop());
+  const read = (name: string) => readFileSync(`${secure.certs}/${name}`);
+  const tls = { ca: read("ca.pem") };
+  const client = connect(secure.endpoints[0], { tls, token: secure.client_token });
+  await assert.rejects(client.check("load", "k"), TLS_FAILED);
+  Object.assign(tls, { cert: read("client.pem"), key: read("client.key") });
+  assert.equal((await client.check("load", "k")).allowed, true);
+});
+
 test("a secure node needs a trusted certificate and the right token", async (t) => {
   const secure = await startCluster("--secure");
   t.after(() => secure.stop());

@@ -42,6 +42,7 @@ const admin = new Client({ ...PATIENT, token: withAllPolicies.admin_token });
 function adapt(code: string, endpoint: string): string {
   return code
     .replaceAll("http://127.0.0.1:7480", endpoint)
+    .replaceAll('"certs/', `"${dev.certs}/`)
     .replaceAll("new Client()", "new Client({})")
     .replaceAll("new Client({", `new Client({ timeoutMs: ${PATIENT.timeoutMs},`);
 }

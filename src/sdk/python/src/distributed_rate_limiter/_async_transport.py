@@ -236,12 +236,13 @@ class AsyncTransport:
 
     async def _connect(self, endpoint: Endpoint, deadline: float) -> _Connection:
         addresses = await asyncio.wrap_future(resolve(endpoint.host, endpoint.port))
+        tls = endpoint.tls_context()
         connection, peer = await self._connect_to_any(endpoint.address_order, addresses, deadline)
         try:
             reader, writer = await asyncio.open_connection(
                 sock=connection,
-                ssl=endpoint.tls,
-                server_hostname=endpoint.host if endpoint.tls else None,
+                ssl=tls,
+                server_hostname=endpoint.host if tls else None,
             )
         except BaseException:
             endpoint.address_order.leave(peer)

@@ -1,6 +1,5 @@
 """Checks, and the state that all operations of a client share."""
 
-import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -13,7 +12,7 @@ from ._cleanup import Cleanup
 from ._codec import encode_body, encode_checks, parse_charges, parse_peek, parse_result
 from ._errors import RateLimiterError, RateLimitExceededError, UnavailableError, may_fail_open
 from ._fork import PerProcess
-from ._http import JSON, Request, Response
+from ._http import JSON, Request, Response, Tls
 from ._operation import Operation
 from ._options import OnUnavailable, Urls, require_duration, resolve_endpoints
 from ._report import OperationName, Outcome, Reporter, result_of
@@ -32,7 +31,7 @@ class Core:
         endpoints: Urls,
         *,
         token: str | None = None,
-        tls: ssl.SSLContext | None = None,
+        tls: Tls = None,
         timeout: float = 3.0,
         on_unavailable: OnUnavailable = "raise",
         on_outcome: Callable[[Outcome], object] | None = None,

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from time import monotonic
-from typing import Any
+from typing import Any, TypeAlias
 from urllib.parse import urlsplit
 
 from ._errors import ProtocolError, RateLimiterError
@@ -27,6 +27,8 @@ READINESS_PATH = "/readyz"
 MAX_NODE_TIMEOUT_MS = 60_000
 MAX_WAIT = 86_400.0
 JSON = "Content-Type: application/json\r\n"
+
+Tls: TypeAlias = ssl.SSLContext | Callable[[], ssl.SSLContext] | None
 
 
 class Blame(Enum):
@@ -122,7 +124,7 @@ class Response:
 
 
 class Endpoint:
-    def __init__(self, url: str, token: str | None, tls: ssl.SSLContext | None) -> None:
+    def __init__(self, url: str, token: str | None, tls: Tls) -> None:
         parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc:
             raise ValueError(f"invalid endpoint {url!r}: expected http[s]://host:port")
@@ -132,7 +134,7 @@ class Endpoint:
         self.url = url
         self.host = parts.hostname
         self.port = parts.port or (443 if secure else 80)
-        self.tls = (tls or ssl.create_default_context()) if secure else None
+        self._tls = (tls or ssl.create_default_context()) if secure else None
         self.address_order = AddressOrder()
         self._prefix = parts.path.rstrip("/")
         self._headers = f"Host: {parts.netloc}\r\n"
@@ -151,6 +153,10 @@ class Endpoint:
             query += f"&waited_ms={waited_ms}"
         separator = "&" if "?" in request.target else "?"
         return f"{request.target}{separator}{query}"
+
+    def tls_context(self) -> ssl.SSLContext | None:
+        """Returns the context for a new connection."""
+        return self._tls() if callable(self._tls) else self._tls
 
     def encode(self, request: Request, deadline: float) -> bytes:
         return (

@@ -7,7 +7,7 @@ from math import inf
 from typing import Literal, TypeAlias, TypedDict
 
 from ._arguments import require_seconds, require_type
-from ._http import Endpoint
+from ._http import Endpoint, Tls
 from ._report import Outcome
 
 OnUnavailable: TypeAlias = Literal["raise", "allow", "deny"]
@@ -23,8 +23,11 @@ class Options(TypedDict, total=False):
     The default is the environment variable `RATELIMIT_TOKEN`. Pass an empty string to send no token
     even though that variable is set.
     """
-    tls: ssl.SSLContext | None
+    tls: ssl.SSLContext | Callable[[], ssl.SSLContext] | None
     """The TLS settings for `https` endpoints, such as your own CA or a client certificate.
+
+    To renew a certificate, pass a function that returns the current context. The client calls it
+    for each new connection, so it must not block or fail.
 
     By default, the client trusts the system's CAs and presents no certificate.
     """
@@ -73,10 +76,11 @@ class Options(TypedDict, total=False):
     """
 
 
-def resolve_endpoints(urls: Urls, token: str | None, tls: ssl.SSLContext | None) -> list[Endpoint]:
+def resolve_endpoints(urls: Urls, token: str | None, tls: Tls) -> list[Endpoint]:
     """Takes whatever the application has left out from the environment."""
     require_type("token", token, str | None, "a str")
-    require_type("tls", tls, ssl.SSLContext | None, "an ssl.SSLContext")
+    context = tls() if callable(tls) else tls
+    require_type("tls", context, ssl.SSLContext | None, "an ssl.SSLContext")
     if urls is None:
         # Entries without a scheme are QUIC addresses, for ratelimitctl.
         entries = os.environ.get("RATELIMIT_ENDPOINTS", "").split(",")

@@ -210,9 +210,9 @@ def _connect(endpoint: Endpoint, deadline: float) -> _Connection:
     try:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         enable_keepalive(connection)
-        if endpoint.tls:
+        if tls := endpoint.tls_context():
             connection.settimeout(_time_left(deadline))
-            return endpoint.tls.wrap_socket(connection, server_hostname=endpoint.host), peer
+            return tls.wrap_socket(connection, server_hostname=endpoint.host), peer
         return connection, peer
     except BaseException:
         endpoint.address_order.leave(peer)
