@@ -21,9 +21,11 @@ const MAX_CLIENT_NAME_BYTES: usize = 256;
 /// Longest prefix of an unknown command's name that is quoted in the error.
 const MAX_QUOTED_BYTES: usize = 64;
 
-/// The reply to `INFO` for any section. Some clients connect only to a master.
+/// The reply to `INFO` for any section. Some clients connect only to a master, and Spring's health
+/// indicator needs a `redis_version`. This is the first version that has `HELLO` and RESP3.
 const INFO: &str = concat!(
-    "# Server\r\nserver_name:ratelimitd\r\nserver_version:",
+    "# Server\r\nredis_version:6.0.0\r\nredis_mode:standalone\r\n",
+    "server_name:ratelimitd\r\nserver_version:",
     env!("CARGO_PKG_VERSION"),
     "\r\n\r\n# Replication\r\nrole:master\r\n"
 );

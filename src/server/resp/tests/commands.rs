@@ -111,7 +111,8 @@ async fn command_docs_and_info_name_the_release() {
     assert_eq!(server.replies(b"COMMAND DOCS quit\r\n").await, docs);
 
     let info = bulk_string(&format!(
-        "# Server\r\nserver_name:ratelimitd\r\nserver_version:{RELEASE}\r\n\r\n\
+        "# Server\r\nredis_version:6.0.0\r\nredis_mode:standalone\r\n\
+         server_name:ratelimitd\r\nserver_version:{RELEASE}\r\n\r\n\
          # Replication\r\nrole:master\r\n"
     ));
     assert_eq!(server.replies(b"INFO REPLICATION\r\n").await, info);
