@@ -64,6 +64,9 @@ pub(crate) struct ServerLimits {
     pub(crate) slow_reader_timeout: Duration,
     /// Time from the first to the last byte of a frame before its stream is reset.
     pub(crate) slow_frame_timeout: Duration,
+    /// The age from which an isolated node asks a TCP client to reconnect. A client that has no
+    /// other node to go to pays for one new connection in this time.
+    pub(crate) isolated_connection_age: Duration,
 }
 
 impl Default for ServerLimits {
@@ -82,6 +85,7 @@ impl Default for ServerLimits {
             max_unread_bytes: 256 * 1024 * 1024,
             slow_reader_timeout: Duration::from_secs(10),
             slow_frame_timeout: Duration::from_secs(10),
+            isolated_connection_age: Duration::from_secs(5),
         }
     }
 }

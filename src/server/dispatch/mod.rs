@@ -26,6 +26,7 @@ mod shedding;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
@@ -87,6 +88,8 @@ struct DispatcherInner {
     activity: ActivityRecorder,
     denial_hints: DenialHints,
     token_key: OnceLock<TokenKey>,
+    /// Whether the node is not ready because it is cut off from its peers.
+    is_isolated: AtomicBool,
     /// Set to the drain timeout when shutdown begins.
     shutdown: watch::Sender<Option<Duration>>,
 }
@@ -106,6 +109,7 @@ impl Dispatcher {
             activity: ActivityRecorder::default(),
             denial_hints: DenialHints::default(),
             token_key: OnceLock::new(),
+            is_isolated: AtomicBool::new(false),
             shutdown: watch::Sender::new(None),
         });
         Self {
@@ -417,6 +421,20 @@ impl Dispatcher {
             }
             is_shorter
         });
+    }
+
+    pub(crate) fn set_isolated(&self, is_isolated: bool) {
+        self.inner.is_isolated.store(is_isolated, Ordering::Relaxed);
+    }
+
+    /// Whether to end a TCP connection that carries checks, once they are answered, so that its
+    /// client chooses a node again.
+    ///
+    /// A load balancer sends no new connections to a node that is cut off from its peers, but it
+    /// never moves an old one. The node goes on answering, because it may be the only survivor.
+    pub(crate) fn should_reconnect(&self, opened_at: MonoTime) -> bool {
+        self.inner.is_isolated.load(Ordering::Relaxed)
+            && self.now().since(opened_at) >= self.limits().isolated_connection_age
     }
 
     /// Returns a signal that [`Self::shutdown`] triggers.

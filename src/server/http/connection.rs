@@ -30,6 +30,7 @@ use hyper_util::server::conn::auto::Builder;
 use ratelimit_core::runtime::containment::{Contained, Mutex};
 use ratelimit_core::runtime::spawn_low_priority;
 use ratelimit_core::telemetry::LogThrottle;
+use ratelimit_core::types::MonoTime;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf, Take, join, split};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
@@ -44,6 +45,7 @@ use super::input_memory::InputMemory;
 use super::problem::{ApiError, HttpCounters};
 use super::request::{HttpLimits, MAX_HEAD_BYTES};
 use super::resets::ResetScanner;
+use super::routes::is_check;
 use super::service::HttpService;
 use super::streams::{REQUEST_OVERHEAD_BYTES, StreamLimiter, StreamPermit};
 use crate::admission::Admission;
@@ -147,6 +149,8 @@ impl HyperServer {
             service: self.service.clone(),
             remote: peer.ip(),
             expiry,
+            opened_at: self.dispatcher.now(),
+            dispatcher: self.dispatcher.clone(),
             streams: Arc::clone(&self.streams),
             counters: Arc::clone(&self.counters),
             activity: Arc::clone(&activity),
@@ -312,6 +316,8 @@ struct RequestHandler {
     service: HttpService,
     remote: IpAddr,
     expiry: ConnectionExpiry,
+    opened_at: MonoTime,
+    dispatcher: Dispatcher,
     streams: Arc<StreamLimiter>,
     counters: Arc<HttpCounters>,
     activity: Arc<Activity>,
@@ -346,6 +352,7 @@ impl RequestHandler {
         }
         request.extensions_mut().insert(RemoteAddress(self.remote));
         let version = request.version();
+        let is_check = is_check(request.uri().path());
         let admitted = self.admit(&mut request);
         let mut response = if admitted.is_ok() {
             match Contained::new(pin!(self.route(request))).await {
@@ -357,7 +364,7 @@ impl RequestHandler {
         };
         self.activity.waiting.clear();
         // Chromium loses scripts if it gets GOAWAY while it loads a page.
-        if self.should_reconnect() && response.extensions().get::<ConsoleFile>().is_none() {
+        if self.should_reconnect(is_check) && response.extensions().get::<ConsoleFile>().is_none() {
             if version == Version::HTTP_2 {
                 self.activity.expired.notify_one();
             } else {
@@ -390,10 +397,12 @@ impl RequestHandler {
         Ok(Some(permit))
     }
 
-    fn should_reconnect(&self) -> bool {
+    fn should_reconnect(&self, is_check: bool) -> bool {
         let is_spent = self.activity.preauth.needs_token()
             && self.activity.input.lock().needs_new_connection();
-        is_spent || self.expiry.has_passed()
+        // Admins, the console and probes want this very node, above all when it is in trouble.
+        let prefers_another_node = is_check && self.dispatcher.should_reconnect(self.opened_at);
+        is_spent || prefers_another_node || self.expiry.has_passed()
     }
 
     #[cfg(not(feature = "otlp"))]

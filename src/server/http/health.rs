@@ -279,7 +279,7 @@ fn leaving(ring: &RingStatus) -> Option<String> {
 /// - It reaches no peer and serves no slot, as after a start during a partition.
 ///
 /// Half of the nodes are not a minority: if one of two fails, the other must stay ready.
-fn isolated(ring: &RingStatus) -> Option<String> {
+pub(crate) fn isolated(ring: &RingStatus) -> Option<String> {
     let is_down = |node: &RingNode| node.state == NodeState::Down;
     let peer_count = peers(ring).count();
     let down = peers(ring).filter(|peer| is_down(peer)).count();

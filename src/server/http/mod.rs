@@ -51,6 +51,7 @@ use self::cluster::ClusterMonitor;
 use self::connection::{HyperServer, Socket};
 pub(crate) use self::dev::ResetResponse;
 use self::expiry::ConnectionExpiry;
+pub(crate) use self::health::isolated;
 use self::health::{Readiness, StatusProbe};
 use self::key_source::KeySource;
 use self::metrics::MetricsEndpoint;

@@ -102,3 +102,8 @@ pub(super) fn has_checks(path: &str) -> bool {
         "/v1/check" | "/v1/batch" | "/v1/reservations" | "/v1/charge"
     ) || path.starts_with("/v1/check/")
 }
+
+/// Like [`has_checks`], but includes Envoy's calls.
+pub(super) fn is_check(path: &str) -> bool {
+    has_checks(path) || crate::grpc::is_envoy_call(path)
+}

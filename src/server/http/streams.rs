@@ -12,12 +12,12 @@ use ratelimit_core::runtime::containment::Mutex;
 
 use super::problem::ApiError;
 use super::request::HeaderLookup as _;
-use super::routes::has_checks;
+use super::routes::is_check;
 use crate::admission::OVERLOADED;
 use crate::admission::per_host::{PerHostQuota, QuotaPermit};
 use crate::auth::{Authenticator, Caller};
 use crate::dispatch::Dispatcher;
-use crate::grpc::{is_envoy_call, refuse_as_overloaded};
+use crate::grpc::refuse_as_overloaded;
 
 /// The memory of an open request apart from its head and body: its task and the state of its stream.
 pub(super) const REQUEST_OVERHEAD_BYTES: usize = 8 * 1024;
@@ -65,8 +65,7 @@ impl StreamLimiter {
         let bytes = memory_of(request);
         let permit = if self.identify(request, from).is_some() {
             let permit = self.quota.try_acquire(from, bytes);
-            let path = request.uri().path();
-            if permit.is_none() && (has_checks(path) || is_envoy_call(path)) {
+            if permit.is_none() && is_check(request.uri().path()) {
                 self.dispatcher.record_unread();
             }
             permit?

@@ -11,7 +11,7 @@ use ratelimit_cluster::controller::ClusterHandle;
 use ratelimit_cluster::proxy::{
     BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, RequestRouter,
 };
-use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
+use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, NodeState};
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody};
 use ratelimit_core::protocol::hello::Welcome;
 use ratelimit_core::protocol::provisional::NeededCommit;
@@ -60,6 +60,11 @@ impl NodeBackend {
     /// See [`RequestRouter::close_thread_connections`].
     pub(super) fn close_thread_connections(&self) {
         self.router.enter(|it| it.close_thread_connections());
+    }
+
+    pub(super) fn has_down_peer(&self) -> bool {
+        let view = self.cluster.enter(|it| it.view());
+        view.nodes.iter().any(|node| node.state == NodeState::Down)
     }
 
     /// 0 until a joining node has fetched the cluster's policies.

@@ -20,6 +20,7 @@ use tokio::time::sleep;
 use super::activity::sample_activity;
 use super::backend::NodeBackend;
 use super::http::HttpHandle;
+use super::isolation::watch_isolation;
 use super::listener::{Listeners, ServeFn};
 use crate::dispatch::backend::Backend as _;
 use crate::{Dispatcher, ShutdownSignal};
@@ -38,8 +39,8 @@ pub(super) struct FallbackWorker {
 }
 
 impl FallbackWorker {
-    /// Starts the thread. It also runs the HTTP readiness probe and samples the node's activity,
-    /// which a blocked worker could not.
+    /// Starts the thread. It also runs the HTTP readiness probe, samples the node's activity and
+    /// watches for its isolation, which a blocked worker could not.
     ///
     /// It calls `on_stalled` repeatedly while the disk blocks grants.
     pub(super) fn start(
@@ -70,6 +71,8 @@ impl FallbackWorker {
         let thread = Thread::spawn("fallback-worker", work)?;
         let sample = sample_activity(Arc::clone(backend), dispatcher.clone());
         thread.runtime().spawn(sample);
+        let watch = watch_isolation(Arc::clone(backend), dispatcher.clone());
+        thread.runtime().spawn(watch);
         if let Some(http) = http {
             let _guard = thread.runtime().enter();
             http.frontend().host_readiness_probe(dispatcher);

@@ -19,6 +19,7 @@ mod digest;
 mod fallback_worker;
 mod first_start;
 mod http;
+mod isolation;
 mod listener;
 mod options;
 pub mod rejoin;

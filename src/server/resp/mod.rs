@@ -31,6 +31,7 @@ use ratelimit_core::protocol::call::{self, CallError};
 use ratelimit_core::protocol::client::PolicyKey;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::containment::Contained;
+use ratelimit_core::types::MonoTime;
 use ratelimit_transport::tls::web::WebTls;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -64,7 +65,7 @@ const IDLE_OUTPUT_CAPACITY: usize = 4 * 1024;
 /// The most memory that a byte of input can take, as a short command with a long error does.
 const MAX_AMPLIFICATION: usize = 64;
 
-/// Limits on discarding input after a protocol error.
+/// Limits on discarding input before a connection is closed.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_LINGER_BYTES: usize = 1 << 20;
 
@@ -106,6 +107,8 @@ impl RespFrontend {
             input: Vec::new(),
             read_size: MIN_READ_BYTES,
             pending: PendingReplies::new(&dispatcher),
+            opened_at: dispatcher.now(),
+            has_checked: false,
         };
         if let Err(error) = connection.serve(shutdown).await {
             tracing::debug!(address = %peer, %error, "connection lost");
@@ -161,6 +164,9 @@ struct RespConnection<'a, S> {
     input: Vec<u8>,
     read_size: usize,
     pending: PendingReplies<'a>,
+    opened_at: MonoTime,
+    /// Whether the client has sent a check, which a health probe never does.
+    has_checked: bool,
 }
 
 /// What the client must send before a timeout. An authenticated client may stay idle indefinitely.
@@ -183,7 +189,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> RespConnection<'a, S> {
         let mut timer = pin!(sleep(Duration::ZERO));
         let mut timer_purpose = None;
         // Reads have priority below, so a busy client could starve the shutdown branch.
-        while !shutdown.is_triggered() {
+        while !shutdown.is_triggered() && !self.should_reconnect() {
             let awaiting = self.awaiting();
             // Restart the timer only when the connection starts to wait for something else.
             if awaiting != timer_purpose
@@ -222,14 +228,19 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> RespConnection<'a, S> {
             }
         }
 
-        // The node is shutting down. Still answer the commands that have already arrived.
+        // The node ends the connection. Still answer the commands that have already arrived.
         let last_read = read(&mut self.stream, &mut self.input, &mut self.read_size);
         let has_read = matches!(poll_once(last_read).await, Some(Ok(_)));
         if has_read && self.process_input().await? == Flow::Close {
             return Ok(());
         }
         self.finish_replies().await?;
-        self.stream.shutdown().await
+        self.linger().await;
+        Ok(())
+    }
+
+    fn should_reconnect(&self) -> bool {
+        self.has_checked && self.dispatcher.should_reconnect(self.opened_at)
     }
 
     const fn awaiting(&self) -> Option<Awaiting> {
@@ -289,7 +300,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> RespConnection<'a, S> {
                 write_error(&mut self.pending.output, reply);
                 self.flush().await?;
                 tracing::debug!(%error, "connection closed: protocol error");
-                drop(timeout(LINGER_TIMEOUT, self.linger()).await);
+                self.linger().await;
             }
         }
         Ok(Flow::Close)
@@ -303,6 +314,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> RespConnection<'a, S> {
     ) -> io::Result<()> {
         let replies = pipeline.take_replies();
         let checks = pipeline.checks();
+        self.has_checked |= !checks.is_empty();
         if !replies.is_empty() {
             self.reply_until(|pending| pending.may_start(&checks, &replies))
                 .await?;
@@ -388,8 +400,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> RespConnection<'a, S> {
     }
 
     /// Shuts down the sending side and discards input. Closing with unread input would reset the
-    /// connection, and the client might never see the error.
-    async fn linger(&mut self) -> io::Result<()> {
+    /// connection, and the client might never see the last replies.
+    async fn linger(&mut self) {
+        drop(timeout(LINGER_TIMEOUT, self.discard_input()).await);
+    }
+
+    async fn discard_input(&mut self) -> io::Result<()> {
         self.stream.shutdown().await?;
         let mut discarded = 0;
         while discarded < MAX_LINGER_BYTES {

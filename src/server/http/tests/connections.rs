@@ -45,20 +45,56 @@ async fn old_http1_connection_closes_after_a_response_that_says_so() {
     assert!(connection.closed().await.is_empty());
 }
 
+async fn isolated_server(isolated_connection_age: Duration) -> TestServer {
+    let limits = ServerLimits {
+        isolated_connection_age,
+        ..ServerLimits::default()
+    };
+    let server = TestServer::with_server_limits(limits, &settings(), HttpLimits::default()).await;
+    server.dispatcher.set_isolated(true);
+    server
+}
+
+#[tokio::test]
+async fn isolated_node_closes_only_old_connections_that_carry_checks() {
+    let check = bodiless("GET /v1/check/free?key=k", &[]);
+    let young = isolated_server(LONG).await;
+    assert_eq!(young.request(&check).await.header("connection"), None);
+
+    let old = isolated_server(Duration::ZERO).await;
+    let mut connection = old.connect().await;
+    for path in ["/healthz", "/metrics", "/v1/policies"] {
+        let request = bodiless(&format!("GET {path}"), &[]);
+        let reply = connection.request(&request).await;
+        assert_eq!(reply.header("connection"), None, "{path}");
+    }
+    let reply = connection.request(&check).await;
+    assert_eq!(reply.status, 200);
+    assert_eq!(reply.header("connection"), Some("close"));
+
+    old.dispatcher.set_isolated(false);
+    assert_eq!(old.request(&check).await.header("connection"), None);
+}
+
 #[tokio::test]
 async fn old_http2_connection_gets_goaway_and_finishes_its_requests() {
+    assert_goaway_follows_a_check(&server_with_max_age(Duration::ZERO).await).await;
+    assert_goaway_follows_a_check(&isolated_server(Duration::ZERO).await).await;
+}
+
+/// Also asserts that an earlier check, which is still waiting, gets its response.
+async fn assert_goaway_follows_a_check(server: &TestServer) {
     const DATA: u8 = 0;
     const PING: u8 = 6;
     const GOAWAY: u8 = 7;
     const ACK: u8 = 1;
 
-    let server = server_with_max_age(Duration::ZERO).await;
     server.backend.script("deferred", Script::Defer);
     let mut connection = server.connect().await;
     connection.start_http2(&[]).await;
     connection.send(&get(1, "/v1/check/deferred?key=a")).await;
     server.backend.wait_for_batch(1).await;
-    connection.send(&get(3, "/healthz")).await;
+    connection.send(&get(3, "/v1/check/free?key=b")).await;
 
     // The second GOAWAY follows a round trip, and names the last stream that will be served.
     let mut goaways = Vec::new();

@@ -44,6 +44,38 @@ impl Stalled {
 }
 
 #[tokio::test]
+async fn isolated_node_answers_the_checks_that_it_has_read_and_then_closes() {
+    let limits = ServerLimits {
+        isolated_connection_age: Duration::ZERO,
+        ..ServerLimits::default()
+    };
+    let mut stalled = Stalled::start(limits).await;
+    stalled.send("RATELIMIT process 1\r\n").await;
+    stalled.server.dispatcher.set_isolated(true);
+    stalled.send("RATELIMIT process 22\r\nRATELIMIT fr").await;
+    stalled.commit();
+
+    let mut replies = String::new();
+    stalled.stream.read_to_string(&mut replies).await.unwrap();
+    assert_eq!(replies, [1, 2].map(grant).concat());
+
+    let mut probe = stalled.server.connect().await;
+    for _ in 0..3 {
+        assert_eq!(exchange(&mut probe, b"PING\r\n").await, "+PONG\r\n");
+    }
+}
+
+#[tokio::test]
+async fn isolated_node_keeps_a_young_connection() {
+    let mut stalled = Stalled::start(ServerLimits::default()).await;
+    stalled.server.dispatcher.set_isolated(true);
+    for _ in 0..3 {
+        stalled.send("RATELIMIT free 1\r\n").await;
+        assert_eq!(stalled.replies().await, grant(1));
+    }
+}
+
+#[tokio::test]
 async fn checks_are_decided_while_earlier_ones_wait_and_are_answered_in_order() {
     let mut stalled = Stalled::start(ServerLimits::default()).await;
     stalled.send("RATELIMIT process 1\r\n").await;
