@@ -140,6 +140,7 @@ fn a_lossy_result_is_valid_and_its_differences_are_reported() {
     let valid = ctl(&["config", "validate", limits]);
     assert!(valid.status.success(), "{}", text(&valid.stdout));
     let shown = text(&imported.stdout);
+    assert!(shown.contains("add `on_failure = \"allow\"`"), "{shown}");
     assert!(
         shown.contains("match = [{ key = \"remote_address\" }]"),
         "{shown}"

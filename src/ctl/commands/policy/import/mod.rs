@@ -30,12 +30,20 @@ Examples:
   kubectl get configmap ratelimit -o yaml |
     ratelimitctl policy import envoy /dev/stdin > limits.toml
 
-The command prints a complete limits.toml that behaves like the input, with two differences: the \
-windows slide instead of being fixed, and denied requests are not counted. The input can also be a \
-Kubernetes ConfigMap or a file of Helm values that contains the configuration.
+The command prints a complete limits.toml that behaves like the input, with three differences: the \
+windows slide instead of being fixed, denied requests are not counted, and an outage denies requests \
+unless you add `on_failure = \"allow\"` to the policies. The input can also be a Kubernetes \
+ConfigMap or a file of Helm values that contains the configuration.
 
 If the input is invalid or cannot be converted exactly, the command prints the reasons on stderr \
 instead, and exits with 1.";
+
+/// The top of the output.
+const OUTAGE_NOTE: &str = "\
+# While too few nodes are up to get a key's counts, these policies deny its requests. Without
+# Redis, envoyproxy/ratelimit would let them pass, if Envoy has `failure_mode_deny: false`.
+# To keep that behaviour, add `on_failure = \"allow\"` to every policy.
+";
 
 const MAX_FILE_BYTES: usize = 16 << 20;
 
@@ -123,7 +131,7 @@ fn convert(files: &[InputFile]) -> anyhow::Result<ImportOutput> {
     }
     let (set, notes) = builder.finish()?;
     Ok(ImportOutput {
-        limits: render_policies(&set),
+        limits: format!("{OUTAGE_NOTE}\n{}", render_policies(&set)),
         notes,
         is_empty: set.is_empty(),
     })
