@@ -30,9 +30,11 @@ static_resources:
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
                       domain: edge
-                      # How long to wait for the rate limiter, and whether to deny the request on failure.
+                      # If no node answers in this time, refuse the request with a 503. To let it pass
+                      # uncounted instead, use the value on each line that is marked `fail open`.
                       timeout: 1s
-                      failure_mode_deny: false
+                      failure_mode_deny: true  # fail open: false
+                      status_on_error: { code: ServiceUnavailable }
                       # Let Envoy add the x-ratelimit-* response headers, and leave `headers` in [[envoy]]
                       # at "none".
                       enable_x_ratelimit_headers: DRAFT_VERSION_03
@@ -42,11 +44,14 @@ static_resources:
                         transport_api_version: V3
                         grpc_service:
                           envoy_grpc: { cluster_name: limiter }
-                          # Try one other node, but only if the first has not received the call. A refund
-                          # that arrived twice would give back too many permits.
+                          # Try other nodes, but only if the first has not received the call. A refund that
+                          # arrived twice would give back too many permits.
                           retry_policy:
                             retry_on: connect-failure
-                            num_retries: 1
+                            num_retries: 2
+                            # Envoy also uses max_interval as the timeout of each try.
+                            retry_back_off: { base_interval: 0.01s, max_interval: 10s }
+                            host_selection_retry_max_attempts: 10
                             retry_host_predicate:
                               - name: envoy.retry_host_predicates.previous_hosts
                                 typed_config:
@@ -97,7 +102,7 @@ static_resources:
     - name: limiter
       type: STATIC
       connect_timeout: 0.25s
-      # By default Envoy fails all calls beyond 1,024 at a time, and then allows their requests.
+      # By default Envoy fails all calls beyond 1,024 at a time.
       # It also retries only three calls at a time.
       circuit_breakers:
         thresholds: [{ max_requests: 1000000, max_pending_requests: 1000000, max_retries: 1000000 }]
@@ -115,8 +120,8 @@ static_resources:
           no_traffic_interval: 1s
           healthy_threshold: 1
           unhealthy_threshold: 1
-      # By default Envoy ignores the health checks once fewer than 50% of the nodes pass them, and
-      # allows every request whose call then fails. With 1%, it does so only if no node is healthy.
+      # By default Envoy ignores the health checks once fewer than 50% of the nodes pass them. With 1%,
+      # it does so only if none does. A lone survivor then answers as the policy's `on_failure` says.
       common_lb_config: { healthy_panic_threshold: { value: 1 } }
       load_assignment:
         cluster_name: limiter

@@ -302,7 +302,7 @@ groups:
           summary: A caller cannot connect to {{ $labels.instance }} over HTTPS.
           runbook: src/docs/runbooks/tls.md
 
-      # Unless `failure_mode_deny` is set, Envoy lets a request pass after an error, and logs nothing.
+      # After an error, Envoy refuses the request or lets it pass, and logs nothing.
       # It gets one for every request if its token has been revoked.
       - alert: RatelimitEnvoyCallsFailing
         expr: sum by (cluster, namespace, job) (rate(ratelimit_grpc_errors_total[2m])) > 0
@@ -310,7 +310,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Calls from Envoy to {{ $labels.job }} fail, so its requests may pass without a limit.
+          summary: Calls from Envoy to {{ $labels.job }} fail, so its requests are refused, or pass without a limit.
           runbook: src/docs/runbooks/tls.md
 
       # Remove this rule if you set `clock.max_error = "off"`, with which it always fires.

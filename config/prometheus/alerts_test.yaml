@@ -672,7 +672,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: a }
             exp_annotations:
-              summary: Calls from Envoy to a fail, so its requests may pass without a limit.
+              summary: Calls from Envoy to a fail, so its requests are refused, or pass without a limit.
               runbook: src/docs/runbooks/tls.md
 
   - name: One clock is untrusted for good, and another briefly
