@@ -50,6 +50,8 @@ pub(crate) struct Cluster {
     /// The join list of all nodes. If empty, the first node creates the cluster and the others join.
     join_list: Vec<usize>,
     binaries: Binaries,
+    /// A host name of all nodes. If there is one, they serve on the default ports.
+    shared_name: Option<String>,
 }
 
 /// Where the nodes keep their data.
@@ -120,6 +122,20 @@ impl Cluster {
         Self::launch(nodes, replicas, Storage::Shared, policies, settings).await
     }
 
+    /// Starts three replicated nodes, which serve HTTP and the Redis protocol on the default ports of
+    /// their own addresses, and have `name` in their certificates. The test must have a network
+    /// namespace to itself.
+    pub(crate) async fn start_on_default_ports(name: &str, policies: &str, settings: &str) -> Self {
+        let mut cluster = Self::empty(3, Storage::Shared, policies, settings);
+        cluster.shared_name = Some(name.to_owned());
+        for _ in 0..3 {
+            cluster.add();
+        }
+        cluster.wait_balanced().await;
+        cluster.wait_in_sync().await;
+        cluster
+    }
+
     /// Starts a cluster whose nodes have the given `storage` and `settings`.
     pub(crate) async fn launch(
         nodes: usize,
@@ -173,6 +189,7 @@ impl Cluster {
             storage,
             join_list: Vec::new(),
             binaries: Binaries::current(),
+            shared_name: None,
         }
     }
 
@@ -211,10 +228,9 @@ impl Cluster {
 
     fn issue_certificate(&self, number: u8, ip: IpAddr) {
         let name = format!("node-{number}");
-        let issued = self
-            .authority
-            .issue(Role::Node, &name, &[ip.to_string()])
-            .unwrap();
+        let mut hosts = vec![ip.to_string()];
+        hosts.extend(self.shared_name.clone());
+        let issued = self.authority.issue(Role::Node, &name, &hosts).unwrap();
         issued.save(self.certs(number), IfExists::Replace).unwrap();
     }
 
@@ -252,6 +268,12 @@ impl Cluster {
         command
             .arg("--advertise")
             .arg(self.address(index).to_string());
+
+        if self.shared_name.is_some() {
+            let ip = self.ip(index);
+            command.env("RATELIMITD_HTTP_LISTEN", format!("{ip}:7480"));
+            command.env("RATELIMITD_RESP_LISTEN", format!("{ip}:7479"));
+        }
 
         let mut seeds = self.join_list.clone();
         if seeds.is_empty() {
