@@ -250,6 +250,9 @@ func (e *endpoint) roundTrip(ctx context.Context, r request, deadline time.Time)
 			if address := dialed.Load(); address != nil {
 				e.pools.addressOrder.leave(*address)
 			}
+			if !r.isProbe { // A probe on an old connection would keep closing the breaker.
+				e.pools.unbounded.CloseIdleConnections()
+			}
 		case ctx.Err() != context.Canceled:
 			e.pools.addressOrder.leave(used.Conn.RemoteAddr().String())
 			if used.Reused { // The others may lead to the same node, and would each fail a call.

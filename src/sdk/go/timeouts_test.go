@@ -12,6 +12,8 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"net/http"
+	"net/http/httptest"
 	"net/netip"
 	"strings"
 	"sync"
@@ -185,6 +187,22 @@ func TestSilentPooledConnectionTakesTheOthersWithIt(t *testing.T) {
 	calls.Wait()
 	if _, err := client.Usage(t.Context(), "p", "k"); !errors.Is(err, ratelimit.ErrProtocol) {
 		t.Errorf("got %v instead of the response on a new connection", err)
+	}
+}
+
+// A lone survivor behind a Service keeps the connections of probes, but gets no new ones.
+func TestProbeDoesNotUseAnOldConnectionWhenCallsCannotConnect(t *testing.T) {
+	survivor := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+	t.Cleanup(survivor.Close)
+	client := newClient(t, []string{survivor.URL}, impatient...)
+	eventually(t, "a probe is answered", client.ProbeFirstEndpoint)
+
+	survivor.Listener.Close()
+	if _, err := client.Check(t.Context(), "tokens", newKey()); err == nil {
+		t.Fatal("a check has connected")
+	}
+	if client.ProbeFirstEndpoint() {
+		t.Error("a probe is answered, and would close the breaker")
 	}
 }
 
