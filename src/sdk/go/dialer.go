@@ -3,9 +3,9 @@ package ratelimit
 import (
 	"context"
 	"net"
-	"net/url"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -19,6 +19,9 @@ const maxLeftAddresses = 16
 type addressOrder struct {
 	mu   sync.Mutex
 	left []string // the latest is last
+
+	// hasSeveral is whether the last lookup found several nodes. One may have an address in each family.
+	hasSeveral atomic.Bool
 }
 
 func (o *addressOrder) leave(address string) {
@@ -30,17 +33,16 @@ func (o *addressOrder) leave(address string) {
 }
 
 func (o *addressOrder) sort(ips []net.IPAddr) {
+	o.hasSeveral.Store(slices.ContainsFunc(ips, func(a net.IPAddr) bool {
+		return slices.ContainsFunc(ips, func(b net.IPAddr) bool {
+			return !a.IP.Equal(b.IP) && (a.IP.To4() == nil) == (b.IP.To4() == nil)
+		})
+	}))
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	slices.SortStableFunc(ips, func(a, b net.IPAddr) int {
 		return slices.Index(o.left, a.String()) - slices.Index(o.left, b.String())
 	})
-}
-
-// isName reports whether an endpoint's host is a name, which may stand for several nodes.
-func isName(endpoint string) bool {
-	u, err := url.Parse(endpoint)
-	return err == nil && net.ParseIP(u.Hostname()) == nil
 }
 
 // A dialer connects to whichever address of a name answers first. A [net.Dialer] tries the addresses

@@ -162,6 +162,25 @@ func TestNameLeadsPastFailedNodesThatAcceptConnections(t *testing.T) {
 	}
 }
 
+func TestNameGetsHalfOfTheTimeOnlyIfItHasSeveralAddresses(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		io.WriteString(w, r.URL.RawQuery) // The client quotes this in its error.
+	}))
+	t.Cleanup(server.Close)
+	addresses := [][4]byte{{127, 0, 0, 1}, {127, 0, 0, 2}}
+	for count := 1; count <= len(addresses); count++ {
+		useNameServer(t, addresses[:count]...)
+		endpoint := strings.Replace(server.URL, "127.0.0.1", "nodes.test", 1)
+		// A node gets at most 60 s, and would get 40 s of half of this timeout.
+		client := newClient(t, []string{endpoint}, ratelimit.WithTimeout(100*time.Second))
+		client.Usage(t.Context(), "p", "k") // The client has yet to see the addresses.
+		_, err := client.Usage(t.Context(), "p", "k")
+		if hasAll := strings.Contains(err.Error(), "timeout_ms=60000"); hasAll != (count == 1) {
+			t.Errorf("with %d addresses: %v", count, err)
+		}
+	}
+}
+
 func TestSilentPooledConnectionTakesTheOthersWithIt(t *testing.T) {
 	const pooled = 8
 	var connections atomic.Int64
@@ -177,14 +196,13 @@ func TestSilentPooledConnectionTakesTheOthersWithIt(t *testing.T) {
 		io.WriteString(conn, "HTTP/1.1 418 \r\nContent-Length: 0\r\n\r\n")
 		io.Copy(io.Discard, conn)
 	})
-	// A name lets a call make a second attempt.
-	endpoint := strings.Replace(service[0], "127.0.0.1", "localhost", 1)
-	client := newClient(t, []string{endpoint}, ratelimit.WithTimeout(4*time.Second))
+	client := newClient(t, service, ratelimit.WithTimeout(4*time.Second))
 	var calls sync.WaitGroup
 	for range pooled {
 		calls.Go(func() { client.Usage(t.Context(), "p", "k") })
 	}
 	calls.Wait()
+	client.Usage(t.Context(), "p", "k") // This one meets a silent connection.
 	if _, err := client.Usage(t.Context(), "p", "k"); !errors.Is(err, ratelimit.ErrProtocol) {
 		t.Errorf("got %v instead of the response on a new connection", err)
 	}

@@ -13,8 +13,6 @@ type transport struct {
 	timeout  time.Duration
 	lifetime context.Context // ends when the client is closed
 	stop     context.CancelFunc
-
-	hasAlternative bool // a retry may reach another node
 }
 
 type callOptions struct {
@@ -44,11 +42,15 @@ func newTransport(cfg config) *transport {
 	t.balancer.measureAt = time.Now().Add(firstMeasurementDelay)
 	t.lifetime, t.stop = context.WithCancel(context.Background())
 	t.pools = newPools(cfg)
-	t.hasAlternative = len(cfg.endpoints) > 1 || isName(cfg.endpoints[0])
 	for _, url := range cfg.endpoints {
 		t.balancer.endpoints = append(t.balancer.endpoints, newEndpoint(t.lifetime, url, t.pools, cfg))
 	}
 	return t
+}
+
+// hasAlternative reports whether a retry is known to have another node to go to.
+func (t *transport) hasAlternative() bool {
+	return len(t.balancer.endpoints) > 1 || t.pools.addressOrder.hasSeveral.Load()
 }
 
 // close ends all attempts, probes and connections.
@@ -71,7 +73,7 @@ func (t *transport) send(ctx context.Context, r request) (*response, error) {
 		return nil, invalid("bad-request", "the URL has %d bytes, but at most %d are allowed; shorten the key", size, maxURLBytes)
 	}
 	// A request that cannot be resent has all of the time, but only once it is connected.
-	r.connectsEarly = r.atMostOnce && t.hasAlternative
+	r.connectsEarly = r.atMostOnce && t.hasAlternative()
 	var resp *response
 	failure := t.retry(ctx, r.callOptions, func(e *endpoint, deadline time.Time) (failure *Error) {
 		if r.isWaiter() {
@@ -117,7 +119,7 @@ func (t *transport) retry(ctx context.Context, options callOptions, attempt func
 	deadline := time.Now().Add(timeout)
 	// A silent node may use up only half of the time, so that another can still answer.
 	maxAttempt := timeout
-	if !options.atMostOnce && t.hasAlternative {
+	if !options.atMostOnce && t.hasAlternative() {
 		maxAttempt /= 2
 	}
 	// An attempt in the last moment would time out even at a healthy endpoint, and count against it.

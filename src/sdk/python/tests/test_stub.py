@@ -97,7 +97,7 @@ def test_the_time_to_live_of_a_waiter_starts_at_a_renewal(clock: Clock) -> None:
 
 
 def test_waiters_outlast_many_connections_and_open_no_breaker(clock: Clock) -> None:
-    core = Core("http://192.0.2.1")
+    core = Core("http://node")
     waiters = [core.wait(drl.Check("p", "k"), 600) for _ in range(4)]
     with closing(core.channel), patch("distributed_rate_limiter._balancer._probe"):
         for seconds_left in range(600, 0, -60):
@@ -271,7 +271,7 @@ def test_a_call_that_left_the_queue_with_little_time_does_not_fail_open(clock: C
 
 @pytest.mark.parametrize("name", ["renew", "settle", "cancel", "charge"])
 def test_an_urgent_call_goes_first_and_is_not_shed(clock: Clock, name: str) -> None:
-    core = Core("http://192.0.2.1")
+    core = Core("http://node")
     state = ReservationState.from_token(core, "token")
     calls: dict[str, Operation[object]] = {
         "renew": state.renew(),

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 from support import TIMEOUT, Cluster, Connect, eventually, listen, read_message
 
-from distributed_rate_limiter import Client, UnavailableError
+from distributed_rate_limiter import Client, ProtocolError, UnavailableError
 
 SHORT = 0.4
 CUT_OFF = b"HTTP/1.1 503 \r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
@@ -123,9 +123,32 @@ def test_a_frozen_address_leaves_time_for_the_next(
     connect: Connect, names: NameServer, cluster: Cluster, key: str
 ) -> None:
     node = ("127.0.0.1", urlsplit(cluster.endpoints[0]).port or 0)
-    with socket.create_server(("127.0.0.1", 0)) as frozen:
-        names.addresses["nodes.test"] = [frozen.getsockname(), node]
-        succeeds_in_time(connect, ["http://nodes.test"], lambda client: client.check("tokens", key))
+
+    def check_twice(client: Client) -> None:
+        with suppress(UnavailableError):  # The client has yet to see the addresses.
+            client.check("tokens", key)
+        client.check("tokens", key)
+
+    any_port = ("127.0.0.1", 0)
+    with socket.create_server(any_port) as first, socket.create_server(any_port) as second:
+        names.addresses["nodes.test"] = [first.getsockname(), second.getsockname(), node]
+        succeeds_in_time(connect, ["http://nodes.test"], check_twice)
+
+
+def test_a_name_of_one_node_gets_all_of_the_time(connect: Connect) -> None:
+    requests: list[bytes] = []
+
+    def record(connection: socket.socket) -> None:
+        requests.append(read_message(connection))
+        connection.sendall(b"not HTTP")
+
+    with listen(record) as url:
+        # A node gets at most 60 s, and would get 40 s of half of this timeout.
+        client = connect([url.replace("127.0.0.1", "localhost")], timeout=100)
+        for _ in range(2):
+            with pytest.raises(ProtocolError):
+                client.check("p", "k")
+            assert b"timeout_ms=60000" in requests[-1]
 
 
 @pytest.mark.parametrize(
@@ -187,7 +210,7 @@ def test_a_request_that_trickles_times_out() -> None:
 
     with (
         patch("distributed_rate_limiter._sync_transport._connect", lambda *_: (Congested(), ())),
-        Client("http://192.0.2.1", timeout=0.1) as client,
+        Client("http://node", timeout=0.1) as client,
         pytest.raises(UnavailableError),
     ):
         client.check("p", "the-last-bytes")

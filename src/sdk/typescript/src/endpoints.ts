@@ -119,7 +119,7 @@ export class Endpoints {
       // Keeping half of the time for the untried nodes lets the call survive one that hangs.
       const hasSpare =
         candidates.some((each) => each !== endpoint && !attempts.hasTried(each.url)) ||
-        (!lastUrl && isName(url));
+        (!lastUrl && this.#transport.hasSeveralNodes?.(url) === true);
       const timeoutMs = hasSpare && !atMostOnce ? remainingMs / 2 : remainingMs;
       const request = nextRequest(operation, timeoutMs, attempts);
       // A request that cannot be resent has all of the time, but only once it is connected.
@@ -312,11 +312,6 @@ export class Endpoints {
     rejectProxyFailure(response);
     return response;
   }
-}
-
-/** Whether the host is a name, which may stand for several nodes. */
-function isName({ hostname }: URL): boolean {
-  return !/^[\d.]+$|^\[/.test(hostname);
 }
 
 /** Tells the node to respond before an attempt of `timeoutMs` ends, after any wait. */

@@ -46,6 +46,13 @@ const MAX_LEFT_ADDRESSES = 16;
 export class AddressOrder {
   /** The latest is last. */
   #left: string[] = [];
+  readonly #lastFound = new Map<string, dns.LookupAddress[]>();
+
+  /** Whether the last lookup found several nodes. One may have an address in each family. */
+  hasSeveral(host: string): boolean {
+    const found = this.#lastFound.get(host) ?? [];
+    return found.some((a) => found.some((b) => a.family === b.family && a.address !== b.address));
+  }
 
   leave(address: string | undefined): void {
     if (!address) return;
@@ -57,6 +64,7 @@ export class AddressOrder {
     const rank = ({ address }: dns.LookupAddress) => this.#left.indexOf(address);
     return (host, options, callback) =>
       lookup(host, options, (error, found, family) => {
+        if (Array.isArray(found)) this.#lastFound.set(host, found);
         const sorted = Array.isArray(found) ? found.toSorted((a, b) => rank(a) - rank(b)) : found;
         callback(error, sorted, family);
       });

@@ -141,6 +141,7 @@ export function createTransport(tls: TlsOptions = {}): Transport {
         });
         request.end(body);
       }),
+    hasSeveralNodes: (url) => addressOrder.hasSeveral(url.hostname),
     close() {
       plainAgent.destroy();
       secureAgent.destroy();

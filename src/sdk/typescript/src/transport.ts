@@ -62,6 +62,8 @@ export interface Transport {
     timeoutMs: number,
     signal?: AbortSignal,
   ): Promise<HttpResponse>;
+  /** Whether the last lookup of the host has found several nodes. */
+  hasSeveralNodes?(url: URL): boolean;
   close(): void;
 }
 

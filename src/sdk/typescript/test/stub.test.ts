@@ -42,7 +42,7 @@ function stub(
   const record = (line: string) => log.push(line);
   const logger = { warn: record, info: record };
   const client = new Client({
-    endpoints: ["http://192.0.2.1"],
+    endpoints: ["http://node"],
     timeoutMs: 3_600_000,
     fetch,
     logger,

@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import dns from "node:dns";
 import { once } from "node:events";
+import http from "node:http";
 import net from "node:net";
 import { after, type TestContext, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -25,7 +26,7 @@ function connect(t: TestContext, endpoints: string[], options: ClientOptions = {
 function nameServer(t: TestContext, known: Record<string, string[]> = {}) {
   type Callback = (error: null, addresses: dns.LookupAddress[]) => void;
   return t.mock.method(dns, "lookup", (host: string, _options: unknown, callback: Callback) => {
-    const addresses = known[host]?.map((address) => ({ address, family: 4 }));
+    const addresses = known[host]?.map((address) => ({ address, family: net.isIP(address) }));
     if (addresses) setImmediate(callback, null, addresses);
   });
 }
@@ -113,8 +114,28 @@ for (const [fault, scheme, response] of [
 
 test("a frozen address leaves time for the next", async (t) => {
   await failedNode(t, "127.0.0.3", "");
-  nameServer(t, { "nodes.test": ["127.0.0.3", "127.0.0.1"] });
-  await succeedsInTime(t, [`http://nodes.test:${port}`], (client) => client.check("tokens", "k"));
+  await failedNode(t, "127.0.0.4", "");
+  nameServer(t, { "nodes.test": ["127.0.0.3", "127.0.0.4", "127.0.0.1"] });
+  await succeedsInTime(t, [`http://nodes.test:${port}`], async (client) => {
+    await client.check("tokens", "k").catch(() => {}); // The client has yet to see the addresses.
+    return client.check("tokens", "k");
+  });
+});
+
+test("a name of one node gets all of the time", async (t) => {
+  let target = "";
+  const server = http.createServer((request, response) => {
+    target = request.url ?? "";
+    response.end();
+  });
+  const { url } = await listen(t, server);
+  nameServer(t, { "node.test": ["127.0.0.1", "::1"] });
+  // A node gets at most 60 s, and would get less of half of this timeout.
+  const client = connect(t, [url.replace("127.0.0.1", "node.test")], { timeoutMs: 100_000 });
+  for (const call of ["first", "second"]) {
+    await assert.rejects(client.check("p", "k"));
+    assert.match(target, /timeout_ms=60000/, call);
+  }
 });
 
 test("a pooled connection that is silent takes the others with it", async (t) => {

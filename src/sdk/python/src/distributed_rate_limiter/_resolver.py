@@ -32,12 +32,15 @@ class AddressOrder:
 
     def __init__(self) -> None:
         self._left: list[Peer] = []  # The latest is last.
+        self.has_several = False
+        """Whether the last lookup found several nodes. One may have an address in each family."""
 
     def leave(self, peer: Peer) -> None:
         others = [each for each in self._left if each != peer]
         self._left = [*others, peer][-MAX_LEFT_ADDRESSES:]
 
     def sort(self, addresses: list[Address]) -> list[Address]:
+        self.has_several = len(set(addresses)) > len({family for family, *_ in addresses})
         left = self._left
         return sorted(addresses, key=lambda each: left.index(each[4]) if each[4] in left else -1)
 

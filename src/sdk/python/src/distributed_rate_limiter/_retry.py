@@ -31,7 +31,6 @@ from ._errors import (
 from ._fork import PerProcess
 from ._http import AttemptFailed, Endpoint, Request, Response
 from ._operation import Operation, Reply, T
-from ._resolver import is_ip_address
 
 MAX_REQUESTS = 5
 MAX_RESENDS = 2
@@ -53,8 +52,7 @@ class Channel:
     ) -> None:
         self.background_timeout = max(timeout, MIN_BACKGROUND_TIMEOUT)
         self._timeout = timeout
-        # A name may stand for several nodes.
-        self._has_alternative = len(endpoints) > 1 or not is_ip_address(endpoints[0].host)
+        self._endpoints = endpoints
         self._balancer = PerProcess(partial(Balancer, endpoints, rebalance_interval))
         self.times_closed = 0
 
@@ -86,8 +84,9 @@ class Channel:
 
         timeout = self.background_timeout if background else self._timeout
         deadline = monotonic() + timeout
+        has_alternative = len(self._endpoints) > 1 or self._endpoints[0].address_order.has_several
         # A silent endpoint must leave time to try another: of 3 s, three get 1.5, 0.75 and 0.75.
-        max_attempt = timeout / 2 if self._has_alternative and request.repeatable else timeout
+        max_attempt = timeout / 2 if has_alternative and request.repeatable else timeout
         endpoint = balancer.first()
         retries = None
 
@@ -98,7 +97,7 @@ class Channel:
                 time_left /= 2
             attempt = Attempt(endpoint, request, sent_at + min(time_left, max_attempt))
             # A request that cannot be resent has all of the time, but only once it is connected.
-            attempt.connects_early = self._has_alternative and not request.repeatable
+            attempt.connects_early = has_alternative and not request.repeatable
             if request.wait_until is not None:
                 attempt.should_hang_up = partial(_should_hang_up, balancer, endpoint, request)
             try:
