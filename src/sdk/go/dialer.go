@@ -14,8 +14,8 @@ const maxHeadStart = 250 * time.Millisecond
 
 const maxLeftAddresses = 16
 
-// An addressOrder sends an address to the back of the line when a connection to it fails or is ended
-// by a node. A node that is frozen, or cut off from its peers, still accepts connections.
+// An addressOrder sends an address to the back of the line when a connection to it fails or ends in
+// an outage. A node that is frozen, or cut off from its peers, still accepts connections.
 type addressOrder struct {
 	mu   sync.Mutex
 	left []string // the latest is last

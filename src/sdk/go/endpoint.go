@@ -12,6 +12,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptrace"
+	"regexp"
 	"strconv"
 	"strings"
 	"sync"
@@ -23,6 +24,10 @@ const (
 	maxNodeTimeout   = time.Minute // the largest timeout_ms that a node accepts
 	maxResponseBytes = 16 << 20
 )
+
+// outagePattern finds a degraded decision or an outage's error, also in a batch. Quotes in a key are
+// escaped.
+var outagePattern = regexp.MustCompile(`"source":"degraded"|"status":50[34]`)
 
 // An endpoint makes single attempts at one URL. Only the node and the network decide whether an
 // attempt counts against its breaker, never a caller's context.
@@ -261,13 +266,15 @@ func (e *endpoint) roundTrip(ctx context.Context, r request, deadline time.Time)
 		}
 		return nil, e.networkError(ctx, err, used != nil)
 	}
-	if resp.Close {
-		e.pools.addressOrder.leave(used.Conn.RemoteAddr().String())
-	}
 	defer resp.Body.Close()
 	body, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes))
 	if err != nil {
 		return nil, e.networkError(ctx, err, true)
+	}
+	// A healthy node also closes connections, when they are old.
+	if resp.Close && (resp.StatusCode == http.StatusServiceUnavailable || outagePattern.Match(body)) {
+		e.pools.addressOrder.leave(used.Conn.RemoteAddr().String())
+		pool.CloseIdleConnections()
 	}
 	return &response{e.url, resp.StatusCode, resp.Header, body}, nil
 }

@@ -181,6 +181,44 @@ func TestNameGetsHalfOfTheTimeOnlyIfItHasSeveralAddresses(t *testing.T) {
 	}
 }
 
+func TestOnlyACloseThatReportsAnOutageLeavesTheNode(t *testing.T) {
+	const pooled = 2
+	node := netip.MustParseAddrPort(strings.TrimPrefix(cluster.Endpoints[0], "http://"))
+	useNameServer(t, [4]byte{127, 0, 0, 2}, node.Addr().As4())
+	for body, want := range map[string]int64{`{}`: 5, `{"source":"degraded"}`: 3, `[{"status":503}]`: 3} {
+		t.Run(body, func(t *testing.T) {
+			var requests atomic.Int64
+			var arrived, calls sync.WaitGroup
+			arrived.Add(pooled)
+			listener, err := net.Listen("tcp", fmt.Sprintf("127.0.0.2:%d", node.Port()))
+			check(t, err)
+			t.Cleanup(func() { listener.Close() })
+			go http.Serve(listener, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+				if requests.Add(1) <= pooled {
+					arrived.Done()
+					arrived.Wait()
+				} else {
+					w.Header().Set("Connection", "close")
+				}
+				io.WriteString(w, body)
+			}))
+
+			client := newClient(t, []string{fmt.Sprintf("http://nodes.test:%d", node.Port())})
+			call := func() { client.Usage(t.Context(), "tokens", "k") }
+			for range pooled {
+				calls.Go(call)
+			}
+			calls.Wait()
+			for range 3 {
+				call()
+			}
+			if got := requests.Load(); got != want {
+				t.Errorf("the first address got %d requests, want %d", got, want)
+			}
+		})
+	}
+}
+
 func TestSilentPooledConnectionTakesTheOthersWithIt(t *testing.T) {
 	const pooled = 8
 	var connections atomic.Int64

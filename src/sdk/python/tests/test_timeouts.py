@@ -6,6 +6,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from typing import Any
 from unittest.mock import patch
@@ -117,6 +118,39 @@ def test_a_name_leads_past_failed_nodes_that_accept_connections(
         names.addresses["nodes.test"] = [("127.0.0.1", urlsplit(url).port or 0) for url in urls]
         client = connect(["http://nodes.test"], timeout=SHORT, on_unavailable="deny")
         eventually(lambda: client.check("tokens", key).allowed)
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"), [(b"{}", 5), (b'{"source":"degraded"}', 3), (b'[{"status":503}]', 3)]
+)
+def test_only_a_close_that_reports_an_outage_leaves_the_node(
+    connect: Connect, names: NameServer, cluster: Cluster, body: bytes, expected: int
+) -> None:
+    requests = []
+    pooled = threading.Barrier(2)
+
+    def serve(connection: socket.socket) -> None:
+        while request := read_message(connection):
+            requests.append(request)
+            header = b"Connection: close\r\n"
+            if len(requests) <= pooled.parties:
+                pooled.wait(TIMEOUT)
+                header = b""
+            head = b"HTTP/1.1 200 \r\n%bContent-Length: %d\r\n\r\n" % (header, len(body))
+            connection.sendall(head + body)
+
+    def call(_: int) -> None:
+        with suppress(ProtocolError):
+            client.usage("tokens", "k")
+
+    with listen(serve) as first, ThreadPoolExecutor() as threads:
+        urls = [first, cluster.endpoints[0]]
+        names.addresses["nodes.test"] = [("127.0.0.1", urlsplit(url).port or 0) for url in urls]
+        client = connect(["http://nodes.test"], token=cluster.admin_token)
+        list(threads.map(call, range(pooled.parties)))
+        for index in range(3):
+            call(index)
+    assert len(requests) == expected
 
 
 def test_a_frozen_address_leaves_time_for_the_next(

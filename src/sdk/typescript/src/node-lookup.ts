@@ -40,7 +40,7 @@ export const backgroundLookup: LookupFunction = (host, options, callback) => {
 const MAX_LEFT_ADDRESSES = 16;
 
 /**
- * Sends an address to the back of the line when a connection to it fails or is ended by a node. A
+ * Sends an address to the back of the line when a connection to it fails or ends in an outage. A
  * node that is frozen, or cut off from its peers, still accepts connections.
  */
 export class AddressOrder {

@@ -18,6 +18,8 @@ import {
 // Nodes close connections that have been idle for two minutes. Closing them first avoids a race.
 const POOL = { keepAlive: true, maxFreeSockets: MAX_CONNECTIONS, timeout: 60_000 };
 const MAX_TRUSTED_IDLE_MS = 1000;
+/** Finds a degraded decision or an outage's error, also in a batch. Quotes in a key are escaped. */
+const OUTAGE = /"source":"degraded"|"status":50[34]/;
 
 /** By the wall clock, since the monotonic one may stand still while a process is frozen. */
 const lastUsedAt = new WeakMap<object, number>();
@@ -97,11 +99,10 @@ export function createTransport(tls: TlsOptions = {}): Transport {
             });
           });
         }
-        const leaveAddress = () => addressOrder.leave(dialed ?? request.socket?.remoteAddress);
-        const leaveNode = () => {
-          leaveAddress();
+        const leaveNode = (closesIdle = request.reusedSocket) => {
+          addressOrder.leave(dialed ?? request.socket?.remoteAddress);
           // The other connections may lead to the same node, and would each fail a call.
-          if (request.reusedSocket) closeIdleConnections(agent);
+          if (closesIdle) closeIdleConnections(agent);
         };
         const expire = () => {
           leaveNode();
@@ -127,7 +128,7 @@ export function createTransport(tls: TlsOptions = {}): Transport {
         };
         request.on("error", fail).on("response", (response) => {
           lastUsedAt.set(response.socket, sentAt);
-          if (response.headers.connection === "close") leaveAddress();
+          dialed ??= response.socket.remoteAddress;
           let text = "";
           response.setEncoding("utf8").on("error", fail);
           response.on("data", (chunk: string) => {
@@ -135,7 +136,11 @@ export function createTransport(tls: TlsOptions = {}): Transport {
           });
           response.on("end", () => {
             cancelTimeout();
-            const { etag, "retry-after": retryAfter } = response.headers;
+            const { connection, etag, "retry-after": retryAfter } = response.headers;
+            // A healthy node also closes connections, when they are old.
+            if (connection === "close" && (response.statusCode === 503 || OUTAGE.test(text))) {
+              leaveNode(true);
+            }
             resolve({ status: response.statusCode ?? 0, etag, retryAfter, body: text });
           });
         });

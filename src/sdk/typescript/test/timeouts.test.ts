@@ -112,6 +112,30 @@ for (const [fault, scheme, response] of [
   });
 }
 
+for (const [body, expected] of [
+  ["{}", 5],
+  ['{"source":"degraded"}', 3],
+  ['[{"status":503}]', 3],
+] as const) {
+  test(`only a close that reports an outage leaves the node: ${body}`, async (t) => {
+    const pooled = 2;
+    let requests = 0;
+    const server = http.createServer(async (_, response) => {
+      if (++requests > pooled) response.setHeader("connection", "close");
+      await until(() => requests >= pooled);
+      response.end(body);
+    });
+    await once(server.listen(Number(port), "127.0.0.3"), "listening");
+    t.after(() => server.close());
+    nameServer(t, { "nodes.test": ["127.0.0.3", "127.0.0.1"] });
+    const client = connect(t, [`http://nodes.test:${port}`], { timeoutMs: 60_000 });
+    const call = () => client.usage("tokens", "k").catch(() => {});
+    await times(pooled, call);
+    for (let index = 0; index < 3; index++) await call();
+    assert.equal(requests, expected);
+  });
+}
+
 test("a frozen address leaves time for the next", async (t) => {
   await failedNode(t, "127.0.0.3", "");
   await failedNode(t, "127.0.0.4", "");

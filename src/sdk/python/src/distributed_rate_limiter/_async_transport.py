@@ -216,8 +216,9 @@ class AsyncTransport:
                 parser = ResponseParser(endpoint)
                 while response is None:
                     response = parser.feed(await reader.read(READ_SIZE))
-                if not response.keep_alive:
+                if response.closes_in_outage():
                     endpoint.address_order.leave(peer)
+                    self._close_idle(endpoint)
                 return response
         except OSError as error:
             if connection:

@@ -6,6 +6,7 @@ library has none for asyncio.
 
 import errno
 import json
+import re
 import ssl
 import threading
 from collections.abc import Callable
@@ -27,6 +28,8 @@ READINESS_PATH = "/readyz"
 MAX_NODE_TIMEOUT_MS = 60_000
 MAX_WAIT = 86_400.0
 JSON = "Content-Type: application/json\r\n"
+OUTAGE = re.compile(rb'"source":"degraded"|"status":50[34]')
+"""Finds a degraded decision or an outage's error, also in a batch. Quotes in a key are escaped."""
 
 Tls: TypeAlias = ssl.SSLContext | Callable[[], ssl.SSLContext] | None
 
@@ -114,6 +117,10 @@ class Response:
         """The seconds in the `Retry-After` header, or 0."""
         value = self.headers.get("retry-after", "")
         return float(value) if value.isdecimal() else 0
+
+    def closes_in_outage(self) -> bool:
+        """Whether to leave the node. A healthy one also closes connections, when they are old."""
+        return not self.keep_alive and (self.status == 503 or bool(OUTAGE.search(self.body)))
 
     def raise_for_gateway_error(self) -> None:
         """Raises `AttemptFailed` if this is a proxy's report that no node has answered it."""

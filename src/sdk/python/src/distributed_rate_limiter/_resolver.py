@@ -25,7 +25,7 @@ _lookups = PerProcess(dict[tuple[str, int], Future[list[Address]]])
 
 
 class AddressOrder:
-    """Sends an address to the back of the line when a connection to it fails or is ended by a node.
+    """Sends an address to the back of the line when a connection to it fails or ends in an outage.
 
     A node that is frozen, or cut off from its peers, still accepts connections.
     """

@@ -160,8 +160,9 @@ class SyncTransport:
             parser = ResponseParser(endpoint)
             while response is None:
                 response = parser.feed(_receive(connection, attempt, response_deadline))
-            if not response.keep_alive:
+            if response.closes_in_outage():
                 endpoint.address_order.leave(peer)
+                self._close_idle(endpoint)
             return response
         except OSError as error:
             endpoint.address_order.leave(peer)
