@@ -1,16 +1,19 @@
 """How a client shares a bounded number of connections."""
 
 import asyncio
+import socket
+import ssl
 import threading
 from collections import Counter
 from typing import Any
+from unittest.mock import Mock
 
 import httpx2
 import pytest
 from fastapi import FastAPI
 from support import TIMEOUT, Cluster, Connect, listen, relay
 
-from distributed_rate_limiter import AsyncClient, Rule, asgi
+from distributed_rate_limiter import AsyncClient, Rule, UnauthorizedError, asgi
 from distributed_rate_limiter._async_transport import AsyncTransport
 
 
@@ -76,3 +79,16 @@ def test_a_charge_takes_a_new_connection_after_a_suspension(
         monkeypatch.setattr("time.time", lambda: 2.0**33)
         client.charge("tokens", key)
     assert len(connections) == 2
+
+
+@pytest.mark.parametrize("result", [None, "client.pem", FileNotFoundError()])
+def test_a_tls_function_without_a_context_sends_nothing_and_never_fails_open(
+    connect: Connect, result: object
+) -> None:
+    tls = Mock(side_effect=[ssl.create_default_context(), result])
+    connections: list[socket.socket] = []
+    with listen(connections.append) as url:
+        client = connect([url.replace("http", "https")], tls=tls, on_unavailable="allow")
+        with pytest.raises(UnauthorizedError, match="the tls function"):
+            client.check("p", "k")
+    assert not connections

@@ -236,8 +236,8 @@ class AsyncTransport:
                 connection[1].transport.abort()
 
     async def _connect(self, endpoint: Endpoint, deadline: float) -> _Connection:
-        addresses = await asyncio.wrap_future(resolve(endpoint.host, endpoint.port))
         tls = endpoint.tls_context()
+        addresses = await asyncio.wrap_future(resolve(endpoint.host, endpoint.port))
         connection, peer = await self._connect_to_any(endpoint.address_order, addresses, deadline)
         try:
             reader, writer = await asyncio.open_connection(

@@ -17,6 +17,7 @@ from time import monotonic
 from typing import Any, TypeAlias
 from urllib.parse import urlsplit
 
+from ._arguments import require_type
 from ._errors import ProtocolError, RateLimiterError
 from ._resolver import AddressOrder
 
@@ -163,7 +164,16 @@ class Endpoint:
 
     def tls_context(self) -> ssl.SSLContext | None:
         """Returns the context for a new connection."""
-        return self._tls() if callable(self._tls) else self._tls
+        if not callable(self._tls):
+            return self._tls
+        try:
+            context = self._tls()
+            require_type("its result", context, ssl.SSLContext, "an ssl.SSLContext")
+        except Exception as error:
+            # As a rejected certificate, it also fails the rest of a batch, and opens no breaker.
+            message = f"the tls function failed: {error}"
+            raise ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, message) from error
+        return context
 
     def encode(self, request: Request, deadline: float) -> bytes:
         return (

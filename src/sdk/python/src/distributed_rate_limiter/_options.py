@@ -27,7 +27,8 @@ class Options(TypedDict, total=False):
     """The TLS settings for `https` endpoints, such as your own CA or a client certificate.
 
     To renew a certificate, pass a function that returns the current context. The client calls it
-    for each new connection, so it must not block or fail.
+    for each new connection, so it must not block. If it fails or returns anything else, the call
+    raises `UnauthorizedError`.
 
     By default, the client trusts the system's CAs and presents no certificate.
     """
@@ -79,8 +80,8 @@ class Options(TypedDict, total=False):
 def resolve_endpoints(urls: Urls, token: str | None, tls: Tls) -> list[Endpoint]:
     """Takes whatever the application has left out from the environment."""
     require_type("token", token, str | None, "a str")
-    context = tls() if callable(tls) else tls
-    require_type("tls", context, ssl.SSLContext | None, "an ssl.SSLContext")
+    if tls is not None:
+        require_type("tls", tls() if callable(tls) else tls, ssl.SSLContext, "an ssl.SSLContext")
     if urls is None:
         # Entries without a scheme are QUIC addresses, for ratelimitctl.
         entries = os.environ.get("RATELIMIT_ENDPOINTS", "").split(",")

@@ -206,12 +206,13 @@ def _follow(attempt: Attempt, mailbox: _Mailbox) -> Reply:
 
 
 def _connect(endpoint: Endpoint, deadline: float) -> _Connection:
+    tls = endpoint.tls_context()
     addresses = resolve(endpoint.host, endpoint.port).result(deadline - time.monotonic())
     connection, peer = _connect_to_any(endpoint.address_order, addresses, deadline)
     try:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         enable_keepalive(connection)
-        if tls := endpoint.tls_context():
+        if tls:
             connection.settimeout(_time_left(deadline))
             return tls.wrap_socket(connection, server_hostname=endpoint.host), peer
         return connection, peer
