@@ -235,6 +235,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> RespConnection<'a, S> {
             return Ok(());
         }
         self.finish_replies().await?;
+        // An idle client would hold up the node's shutdown for as long as its connection lingers.
+        if shutdown.is_triggered() {
+            return self.stream.shutdown().await;
+        }
         self.linger().await;
         Ok(())
     }
