@@ -26,6 +26,29 @@ static_resources:
                   - name: envoy.filters.http.cors
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.cors.v3.Cors
+                  # The first stage stops a few attackers without asking a node. Each address and API key
+                  # may send 500 requests a second. Keep that above your highest limit. It needs Envoy 1.34.
+                  - name: envoy.filters.http.local_ratelimit
+                    typed_config:
+                      "@type": type.googleapis.com/envoy.extensions.filters.http.local_ratelimit.v3.LocalRateLimit
+                      stat_prefix: first_stage
+                      status: { code: ServiceUnavailable }
+                      filter_enabled: { default_value: { numerator: 100 } }
+                      filter_enforced: { default_value: { numerator: 100 } }
+                      # This header ends in the peer's address, and tells a load balancer's clients apart.
+                      rate_limits:
+                        - actions:
+                            - request_headers: { header_name: x-forwarded-for, descriptor_key: address }
+                            - request_headers: { header_name: x-api-key, descriptor_key: key, skip_if_absent: true }
+                      descriptors:
+                        - entries: [{ key: address }]
+                          token_bucket: &rate { max_tokens: 500, tokens_per_fill: 500, fill_interval: 1s }
+                        - entries: [{ key: address }, { key: key }]
+                          token_bucket: *rate
+                      max_dynamic_descriptors: 1000
+                      # Envoy demands a bucket for all other requests, of which there are none.
+                      token_bucket: *rate
+                      always_consume_default_token_bucket: false
                   - name: envoy.filters.http.ratelimit
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
@@ -102,15 +125,22 @@ static_resources:
     - name: limiter
       type: STATIC
       connect_timeout: 0.25s
-      # By default Envoy fails all calls beyond 1,024 at a time.
-      # It also retries only three calls at a time.
+      # The bound on the checks in flight: 2,000 for each core of all nodes, divided among your Envoys.
+      # An Envoy that fails open would let the excess pass, so it has no bound. A flood can then make
+      # the nodes time out, which turns the limit off.
       circuit_breakers:
-        thresholds: [{ max_requests: 1000000, max_pending_requests: 1000000, max_retries: 1000000 }]
+        thresholds:
+          - max_requests: 6000  # fail open: 1000000
+            max_pending_requests: 6000  # fail open: 1000000
+            max_retries: 1000000
+      # Keeps the calls to a silent node from using up the bound.
+      lb_policy: LEAST_REQUEST
       # gRPC, without TLS. To add TLS, see src/docs/guides/proxy-https.md.
       typed_extension_protocol_options:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
-          explicit_http_config: { http2_protocol_options: {} }
+          # A node resets any further calls on one connection.
+          explicit_http_config: { http2_protocol_options: { max_concurrent_streams: 256 } }
       # A node that is shutting down fails its health check for 3 s before it closes the port.
       # A node that has crashed times out, and one that is cut off from its peers fails the check.
       health_checks:

@@ -110,9 +110,15 @@ impl Connection {
 
     /// Connects as the host with the IPv4 address `local`.
     pub(crate) async fn open_from(local: IpAddr, address: SocketAddr) -> Self {
-        let socket = tokio::net::TcpSocket::new_v4().unwrap();
-        socket.bind((local, 0).into()).unwrap();
-        Self(BufReader::new(socket.connect(address).await.unwrap()))
+        Self::try_open_from(local, address).await.unwrap()
+    }
+
+    /// Like [`Self::open_from`], for a server that may be down or flooded.
+    pub(crate) async fn try_open_from(local: IpAddr, address: SocketAddr) -> std::io::Result<Self> {
+        let socket = tokio::net::TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.bind((local, 0).into())?;
+        Ok(Self(BufReader::new(socket.connect(address).await?)))
     }
 
     pub(crate) async fn get(&mut self, path: &str) -> std::io::Result<Reply> {
