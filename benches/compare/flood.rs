@@ -1,5 +1,5 @@
-//! The load generator of `tools/bench overload` for HTTP/1, gRPC and RESP. It is compiled with plain
-//! `rustc`, and runs only on Linux.
+//! The load generator of `tools/bench overload` for HTTP/1, gRPC, RESP and nginx. It is compiled with
+//! plain `rustc`, and runs only on Linux.
 //!
 //! Like a proxy, it opens another connection whenever all are full, so its schedule does not wait
 //! for responses. Arguments are `name=value`; see [`Options`]. `overload.py` describes the output.
@@ -63,26 +63,28 @@ enum Protocol {
     Http,
     Grpc,
     Resp,
+    /// The requests of end users to a proxy.
+    Proxy,
 }
 
 impl Protocol {
     fn checks_per_connection(self) -> usize {
         match self {
-            Self::Http => 1,
+            Self::Http | Self::Proxy => 1,
             Self::Grpc | Self::Resp => 256,
         }
     }
 
     fn connections_per_node(self) -> usize {
         match self {
-            Self::Http => 5000,
+            Self::Http | Self::Proxy => 5000,
             Self::Grpc | Self::Resp => 85,
         }
     }
 
     fn timeout(self) -> Duration {
         match self {
-            Self::Http | Self::Resp => HTTP_TIMEOUT,
+            Self::Http | Self::Resp | Self::Proxy => HTTP_TIMEOUT,
             Self::Grpc => GRPC_TIMEOUT,
         }
     }
@@ -113,6 +115,7 @@ impl Options {
                 "http" => Protocol::Http,
                 "grpc" => Protocol::Grpc,
                 "resp" => Protocol::Resp,
+                "nginx" => Protocol::Proxy,
                 other => panic!("no protocol is named {other}"),
             },
             addresses: get::<String>(values, "addresses")
@@ -194,6 +197,20 @@ fn take_http_response(input: &mut &[u8]) -> Option<String> {
 }
 
 /// Like [`take_http_response`].
+fn take_proxy_response(input: &mut &[u8]) -> Option<String> {
+    let head = take_until(input, b"\r\n\r\n")?;
+    let (_, length) = head.split_once("Content-Length: ")?;
+    input.split_off(..length.lines().next()?.parse().ok()?)?;
+
+    let outcome = match head.split(' ').nth(1)? {
+        "200" => "allowed",
+        "429" => "denied",
+        _ => "refused",
+    };
+    Some(outcome.to_owned())
+}
+
+/// Like [`take_http_response`].
 fn take_resp_reply(input: &mut &[u8]) -> Option<String> {
     if let Some(error) = take_until(input, b"\r\n")?.strip_prefix('-') {
         return Some(error.split(' ').next()?.to_lowercase());
@@ -221,7 +238,8 @@ struct Connection {
     protocol: Protocol,
     /// Its index in the options' addresses.
     node: usize,
-    socket: TcpStream,
+    /// `None` once it is closed.
+    socket: Option<TcpStream>,
     is_lost: bool,
     input: Vec<u8>,
     output: Vec<u8>,
@@ -264,7 +282,7 @@ impl Connection {
         Ok(Self {
             protocol: options.protocol,
             node,
-            socket,
+            socket: Some(socket),
             is_lost: false,
             input: Vec::new(),
             output,
@@ -288,6 +306,10 @@ impl Connection {
                 write!(output, "GET /v1/check/{policy}?key={key} HTTP/1.1\r\n")?;
                 write!(output, "Host: limiter\r\n\r\n")
             }
+            Protocol::Proxy => {
+                write!(output, "GET / HTTP/1.1\r\nHost: {policy}\r\n")?;
+                write!(output, "X-Api-Key: {key}\r\n\r\n")
+            }
             Protocol::Resp => write!(output, "RATELIMIT {policy} {key}\r\n"),
             Protocol::Grpc => {
                 let entry = [field(1, policy.as_bytes()), field(2, key.as_bytes())].concat();
@@ -302,8 +324,10 @@ impl Connection {
     }
 
     fn flush(&mut self) {
-        if !self.output.is_empty() {
-            match self.socket.write(&self.output) {
+        if let Some(socket) = &mut self.socket
+            && !self.output.is_empty()
+        {
+            match socket.write(&self.output) {
                 Ok(length) => drop(self.output.drain(..length)),
                 Err(error) => self.is_lost |= error.kind() != ErrorKind::WouldBlock,
             }
@@ -311,8 +335,8 @@ impl Connection {
     }
 
     fn receive(&mut self, buffer: &mut [u8], stats: &mut Stats) {
-        loop {
-            let length = match self.socket.read(buffer) {
+        while let Some(socket) = &mut self.socket {
+            let length = match socket.read(buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 result => result.unwrap_or(0),
             };
@@ -340,6 +364,12 @@ impl Connection {
         let outcome = match self.protocol {
             Protocol::Http => take_http_response(&mut input)?,
             Protocol::Resp => take_resp_reply(&mut input)?,
+            Protocol::Proxy => {
+                let outcome = take_proxy_response(&mut input)?;
+                // nginx closes the connection after a refusal.
+                self.is_lost |= outcome == "refused";
+                outcome
+            }
             Protocol::Grpc => return self.take_frame(input, stats),
         };
         let (_, queued) = self.in_flight.pop_first()?;
@@ -415,7 +445,7 @@ struct Generator {
     connections: Vec<Connection>,
     /// For each node, the connections that are not full. The last one is used first.
     pools: Vec<Vec<usize>>,
-    /// For each node, how many connections were opened.
+    /// For each node, how many connections are open.
     opened: Vec<usize>,
     started: usize,
     stats: Stats,
@@ -485,7 +515,9 @@ impl Generator {
             let was_full = connection.is_full();
             connection.receive(buffer, &mut self.stats);
             connection.flush();
-            if was_full && !connection.is_full() {
+            if connection.is_lost && connection.socket.take().is_some() {
+                self.opened[connection.node] -= 1;
+            } else if was_full && !connection.is_full() {
                 self.pools[connection.node].push(index);
             }
         }

@@ -22,10 +22,12 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from pathlib import Path
 
 import chart
 import harness
 import install
+import proxy
 from harness import BenchError, Cluster, run
 
 KEYS = 15_000
@@ -47,8 +49,21 @@ rule = [
 ]"""
 
 # The capacity is the better result with this many checks in flight, and with four times as many.
-IN_FLIGHT = {"http": 192, "grpc": 192, "resp": 2048, "rust": 4096, "go": 4096}
-TITLES = {"http": "HTTP/1", "grpc": "gRPC", "resp": "Redis port", "rust": "Rust client", "go": "Go SDK"}
+IN_FLIGHT = {"http": 192, "nginx": 192, "grpc": 192, "resp": 2048, "rust": 4096, "go": 4096}
+TITLES = {
+    "http": "HTTP/1",
+    "nginx": "nginx with its recipe",
+    "grpc": "gRPC",
+    "resp": "Redis port",
+    "rust": "Rust client",
+    "go": "Go SDK",
+}
+
+# That is 2,000 requests for three nodes with a core each.
+BURST_PER_CORE = 667
+
+# Much shorter than the kernel's default, so that a quota acts like a slower core.
+QUOTA_PERIOD_MICROS = 10_000
 
 BYSTANDER_INTERVAL = 0.05
 BYSTANDER_TIMEOUT = 3
@@ -73,14 +88,43 @@ def check(address, policy, key):
     return body.get("code") or ("degraded" if body["source"] == "degraded" else "allowed")
 
 
+def check_through_proxy(address, policy, key):
+    return proxy.request(address, policy, key, BYSTANDER_TIMEOUT)
+
+
 class Nodes(Cluster):
-    def __init__(self, binaries, core):
-        super().__init__(binaries, nodes=3, replicas=3)
+    def __init__(self, binaries, core, share):
+        super().__init__(binaries, nodes=3, replicas=3, settings=proxy.NODE_SETTINGS)
         self.policy = POLICIES
         self.core = core
+        self.share = share
 
     def spawn(self, *command):
         super().spawn("taskset", "--cpu-list", self.core, *command)
+
+    @contextlib.contextmanager
+    def quota(self):
+        """Limits the nodes together to their share of the core. Unless that is 1, this needs root."""
+        if self.share == 1:
+            yield
+            return
+        root = Path("/sys/fs/cgroup")
+        is_version_2 = (root / "cgroup.controllers").exists()
+        group = (root if is_version_2 else root / "cpu") / f"ratelimit-bench-{os.getpid()}"
+        micros = round(self.share * QUOTA_PERIOD_MICROS)
+        group.mkdir()
+        try:
+            if is_version_2:
+                (group / "cpu.max").write_text(f"{micros} {QUOTA_PERIOD_MICROS}")
+            else:
+                (group / "cpu.cfs_period_us").write_text(str(QUOTA_PERIOD_MICROS))
+                (group / "cpu.cfs_quota_us").write_text(str(micros))
+            for pid in self.pids:
+                (group / "cgroup.procs").write_text(str(pid))
+            yield
+        finally:
+            self.kill()
+            group.rmdir()
 
     def spend_limits(self):
         for key, _ in itertools.product(range(SPENT_KEYS), range(SPENT_LIMIT)):
@@ -111,8 +155,9 @@ class Visit:
 class Bystanders:
     """Checks keys that are far below their limit, and keys that have spent it, at a low rate."""
 
-    def __init__(self, addresses):
-        self.addresses = addresses
+    def __init__(self, generator):
+        self.addresses = generator.http_addresses
+        self.check = check_through_proxy if generator.name == "nginx" else check
         self.visits = []
         self.is_done = threading.Event()
         self.thread = threading.Thread(target=self.run)
@@ -137,7 +182,7 @@ class Bystanders:
 
     def visit(self, address, policy, key):
         started = time.monotonic()
-        outcome = check(address, policy, key)
+        outcome = self.check(address, policy, key)
         self.visits.append(Visit(policy, started, time.monotonic() - started, outcome))
 
     def wait_for_recovery(self, flood_end):
@@ -163,12 +208,12 @@ class Load:
 
 
 class Generator:
-    """Sends checks to the first `node_count` nodes, by one way in."""
+    """Sends checks by one way in. Those over HTTP go to `http_addresses`, or else to all nodes."""
 
-    def __init__(self, name, nodes, node_count=3):
+    def __init__(self, name, nodes, http_addresses=None):
         self.name = name
         self.nodes = nodes
-        self.node_count = node_count
+        self.http_addresses = http_addresses or nodes.http_addresses
         if name == "go":
             self.program = install.go_generator(harness.PROGRAMS)
         elif name != "rust":
@@ -179,10 +224,10 @@ class Generator:
         return generators.get(self.name, self.generate_over_tcp)(load)
 
     def generate_over_tcp(self, load):
-        addresses = self.nodes.resp_addresses if self.name == "resp" else self.nodes.http_addresses
+        addresses = self.nodes.resp_addresses if self.name == "resp" else self.http_addresses
         options = vars(load) | {
             "protocol": self.name,
-            "addresses": ",".join(addresses[: self.node_count]),
+            "addresses": ",".join(addresses),
         }
         return json.loads(run(*self.program, *(f"{k}={v}" for k, v in options.items()), timeout=120))
 
@@ -215,8 +260,7 @@ def decided_per_second(report):
 
 def measure(generator, load, capacity):
     """Offers the load while bystanders look on, and returns a row of the results."""
-    nodes = generator.nodes
-    with Bystanders(nodes.http_addresses[: generator.node_count]) as bystanders:
+    with Bystanders(generator) as bystanders:
         flood_end = time.monotonic() + load.seconds
         report = generator.generate(load)
         recovery = bystanders.wait_for_recovery(flood_end)
@@ -290,26 +334,34 @@ def sweep(generator, args, faults):
         nodes.settle()
         return row
 
+    if generator.name == "nginx":
+        size = round(BURST_PER_CORE * nodes.share)
+        # The generator sends these at once, and its time is up before it can send more.
+        burst = generator.generate(Load("load", KEYS, 0, 0.001, in_flight=size))["outcomes"]
+        print(f"{'a burst':<14} {burst.get('allowed', 0):,} of {sum(burst.values()):,} requests were served")
+
     rows = []
     for factor in args.factors:
         load = Load("load", KEYS, round(factor * capacity), args.seconds)
         rows.append(flood(f"{factor:g} x", load, capacity))
 
     # A denial costs less than a grant, so one spent key has a capacity of its own.
-    capacity = find_capacity(generator, "spent", 1, args.seconds)
+    # Through nginx, that would only be the rate of the first stage.
+    if generator.name != "nginx":
+        capacity = find_capacity(generator, "spent", 1, args.seconds)
     flood("2 x, one key", Load("spent", 1, round(2 * capacity), args.seconds), capacity)
     return rows
 
 
-def fail_over(nodes, seconds):
-    """Kills a node at half of the capacity, right after a flood."""
-    generator = Generator("http", nodes, node_count=2)
+def fail_over(generator, seconds):
+    """Kills the last node at half of the capacity, right after a flood."""
+    nodes = generator.nodes
     capacity = find_capacity(generator, "load", KEYS, seconds)
     generator.generate(Load("load", KEYS, round(2 * capacity), seconds))
 
     threading.Timer(2, nodes.processes[-1].kill).start()
     row = measure(generator, Load("load", KEYS, round(capacity / 2), 2 + seconds), capacity)
-    print("\nHTTP/1, while a node is killed two seconds after a flood")
+    print(f"\n{TITLES[generator.name]}, while a node is killed two seconds after a flood")
     print_row("0.5 x", row)
     return row
 
@@ -328,6 +380,12 @@ def parse_arguments():
         help="the loads, as multiples of the capacity (default: 0.5 1 1.5 2 4)",
     )
     add("--seconds", type=float, default=5, help="the length of each run (default: 5)")
+    add(
+        "--share",
+        type=float,
+        default=1,
+        help="the nodes' share of their core, so that nginx can flood them; needs root (default: 1)",
+    )
     add("--binaries", metavar="DIR", help="use these binaries instead of building them")
     return parser.parse_args()
 
@@ -349,10 +407,16 @@ def main():
     os.sched_setaffinity(0, load_cores)
 
     faults = Counter()
-    with Nodes(binaries, node_core) as nodes:
+    with (
+        Nodes(binaries, node_core, args.share) as nodes,
+        nodes.quota(),
+        proxy.Nginx(nodes.http_addresses, args.share) as nginx,
+    ):
         nodes.spend_limits()
-        sweeps = {TITLES[name]: sweep(Generator(name, nodes), args, faults) for name in args.ways}
-        failover = fail_over(nodes, args.seconds)
+        through_proxy = Generator("nginx", nodes, [nginx.address])
+        generators = [through_proxy if name == "nginx" else Generator(name, nodes) for name in args.ways]
+        sweeps = {TITLES[generator.name]: sweep(generator, args, faults) for generator in generators}
+        failover = fail_over(through_proxy, args.seconds)
 
     harness.write_raw_results("overload.json", {"sweeps": sweeps, "failover": failover})
     plot = harness.RAW_RESULTS / "overload.svg"
