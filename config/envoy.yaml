@@ -126,8 +126,8 @@ static_resources:
       type: STATIC
       connect_timeout: 0.25s
       # The bound on the checks in flight: 2,000 for each core of all nodes, divided among your Envoys.
-      # An Envoy that fails open would let the excess pass, so it has no bound. A flood can then make
-      # the nodes time out, which turns the limit off.
+      # If you fail open, raise both numbers as marked, or Envoy lets the excess pass uncounted. A flood
+      # can then make the nodes time out, which turns the limit off.
       circuit_breakers:
         thresholds:
           - max_requests: 6000  # fail open: 1000000
@@ -139,7 +139,7 @@ static_resources:
       typed_extension_protocol_options:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
-          # A node resets any further calls on one connection.
+          # A node allows 256 calls at a time on a connection, and resets the rest.
           explicit_http_config: { http2_protocol_options: { max_concurrent_streams: 256 } }
       # A node that is shutting down fails its health check for 3 s before it closes the port.
       # A node that has crashed times out, and one that is cut off from its peers fails the check.

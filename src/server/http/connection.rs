@@ -45,7 +45,7 @@ use super::input_memory::InputMemory;
 use super::problem::{ApiError, HttpCounters};
 use super::request::{HttpLimits, MAX_HEAD_BYTES};
 use super::resets::ResetScanner;
-use super::routes::is_check;
+use super::routes::has_checks_or_descriptors;
 use super::service::HttpService;
 use super::streams::{REQUEST_OVERHEAD_BYTES, StreamLimiter, StreamPermit};
 use crate::admission::Admission;
@@ -352,7 +352,7 @@ impl RequestHandler {
         }
         request.extensions_mut().insert(RemoteAddress(self.remote));
         let version = request.version();
-        let is_check = is_check(request.uri().path());
+        let is_check = has_checks_or_descriptors(request.uri().path());
         let admitted = self.admit(&mut request);
         let mut response = if admitted.is_ok() {
             match Contained::new(pin!(self.route(request))).await {

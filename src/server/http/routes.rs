@@ -103,7 +103,7 @@ pub(super) fn has_checks(path: &str) -> bool {
     ) || path.starts_with("/v1/check/")
 }
 
-/// Like [`has_checks`], but includes Envoy's calls.
-pub(super) fn is_check(path: &str) -> bool {
+/// Whether the requests for `path` are checks, over REST or from Envoy.
+pub(super) fn has_checks_or_descriptors(path: &str) -> bool {
     has_checks(path) || crate::grpc::is_envoy_call(path)
 }

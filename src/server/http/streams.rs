@@ -12,7 +12,7 @@ use ratelimit_core::runtime::containment::Mutex;
 
 use super::problem::ApiError;
 use super::request::HeaderLookup as _;
-use super::routes::is_check;
+use super::routes::has_checks_or_descriptors;
 use crate::admission::OVERLOADED;
 use crate::admission::per_host::{PerHostQuota, QuotaPermit};
 use crate::auth::{Authenticator, Caller};
@@ -65,7 +65,7 @@ impl StreamLimiter {
         let bytes = memory_of(request);
         let permit = if self.identify(request, from).is_some() {
             let permit = self.quota.try_acquire(from, bytes);
-            if permit.is_none() && is_check(request.uri().path()) {
+            if permit.is_none() && has_checks_or_descriptors(request.uri().path()) {
                 self.dispatcher.record_unread();
             }
             permit?
