@@ -22,6 +22,7 @@
 //! | [`telemetry`] | metrics, hot keys and recent denials |
 //! | [`status`] | the node's health and counters, for an admin |
 //! | [`clock`] | the system's clocks, and whether the wall clock can be trusted |
+//! | [`cgroup`] | the limits that control groups put on the process |
 //! | [`platform`] | what differs between Linux and macOS |
 //!
 //! Applications get [`Limiter`] from the `distributed-rate-limiter` crate.
@@ -36,6 +37,7 @@
 
 pub mod backup;
 pub mod bench;
+pub mod cgroup;
 pub mod clock;
 mod engine;
 #[warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]

@@ -344,6 +344,14 @@ impl Host for Machine {
         Duration::from_micros(true_micros * self.clock_speed.get() / 100)
     }
 
+    fn cpu_time(&self) -> Duration {
+        Duration::from_micros(self.cpu.borrow().running_time())
+    }
+
+    fn cpu_quota(&self) -> Option<u64> {
+        self.cpu.borrow().allowed_millicores()
+    }
+
     fn boot_id(&self) -> String {
         format!("{:032x}", self.boots.get())
     }

@@ -31,6 +31,12 @@ pub trait Host {
     /// See [`lease_clock`](super::lease_clock).
     fn lease_clock(&self) -> Duration;
 
+    /// For how long the machine's only core has run.
+    fn cpu_time(&self) -> Duration;
+
+    /// The thousandths of that core that a process may use, if there is a limit.
+    fn cpu_quota(&self) -> Option<u64>;
+
     /// Changes whenever the machine has lost power.
     fn boot_id(&self) -> String;
 

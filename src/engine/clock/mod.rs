@@ -4,10 +4,11 @@
 
 pub(crate) mod wall;
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::MonoTime;
+use rustix::time::{ClockId, clock_gettime};
 
 use ratelimit_algorithm::StartupClocks;
 
@@ -52,6 +53,29 @@ pub(crate) fn boot_now_ms() -> u64 {
     }
     let now = platform::boot_clock();
     u64::try_from(now.tv_sec * 1000 + now.tv_nsec / 1_000_000).unwrap_or(0)
+}
+
+/// A clock that advances only while a thread or a process runs on a core.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CpuClock {
+    /// That of the calling thread.
+    Thread,
+    /// The sum of all threads.
+    Process,
+}
+
+impl CpuClock {
+    /// Unlike the other clocks, this takes a system call.
+    pub fn read(self) -> Duration {
+        if let Some(host) = simulation::host() {
+            return host.cpu_time();
+        }
+        let id = match self {
+            Self::Thread => ClockId::ThreadCPUTime,
+            Self::Process => ClockId::ProcessCPUTime,
+        };
+        Duration::try_from(clock_gettime(id)).unwrap_or_default()
+    }
 }
 
 /// The wall clock and the boot clock at the same moment.

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use ratelimit_config::NodeConfig;
+use ratelimit_engine::cgroup;
 
 /// Memory for everything but keys and commits: 45 MB when idle, plus headroom for connections.
 const BASE_BYTES: u64 = 64 << 20;
@@ -65,26 +66,12 @@ fn process_memory_limit(root: &Path) -> u64 {
         .find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix(" kB"))
         .and_then(|kib| kib.trim().parse::<u64>().ok());
     let mut limit = kib.map_or(u64::MAX, |kib| kib.saturating_mul(1024));
-    for line in read(root.join("proc/self/cgroup")).lines() {
-        // `0::/path`, or `5:memory:/path` in version 1.
-        let fields: Vec<_> = line.splitn(3, ':').collect();
-        let [_id, controllers, path] = fields[..] else {
-            continue;
-        };
-        let (groups, files) = match controllers {
-            // The kernel throttles a process above `memory.high`.
-            "" => ("sys/fs/cgroup", &["memory.max", "memory.high"][..]),
-            "memory" => ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"][..]),
-            _ => continue,
-        };
-        // Inside a container the process's cgroup may be mounted as the root, whatever its path
-        // says.
-        for group in Path::new(path.trim_start_matches('/')).ancestors() {
-            for file in files {
-                let bytes = read(root.join(groups).join(group).join(file));
-                // An unlimited cgroup contains `max`.
-                limit = limit.min(bytes.trim().parse().unwrap_or(u64::MAX));
-            }
+    for group in cgroup::directories(root, "memory") {
+        // The kernel throttles a process above `memory.high`. The last file is that of version 1.
+        for file in ["memory.max", "memory.high", "memory.limit_in_bytes"] {
+            let bytes = read(group.join(file));
+            // An unlimited cgroup contains `max`.
+            limit = limit.min(bytes.trim().parse().unwrap_or(u64::MAX));
         }
     }
     limit

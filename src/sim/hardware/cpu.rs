@@ -41,6 +41,8 @@ pub(crate) struct Cpu {
     slowdown: u64,
     /// When the work so far ends, in microseconds of true time.
     busy_until: Micros,
+    /// What a CPU clock shows. Work counts even if it takes no true time.
+    running_time: Micros,
 }
 
 impl Cpu {
@@ -61,7 +63,17 @@ impl Cpu {
 
     pub(crate) fn charge(&mut self, cost: Micros) {
         self.used += cost;
+        self.running_time += cost * self.slowdown.max(1);
         self.busy_until = self.busy_until.max(now() * 1000) + cost * self.slowdown;
+    }
+
+    pub(crate) const fn running_time(&self) -> Micros {
+        self.running_time
+    }
+
+    /// The quota, as a share of the [running time](Self::running_time) of this core.
+    pub(crate) fn allowed_millicores(&self) -> Option<u64> {
+        Some(self.quota? * self.slowdown.max(1) / PERIOD)
     }
 
     /// When a slow core finishes the work so far.

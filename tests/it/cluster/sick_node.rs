@@ -3,28 +3,22 @@
 use std::thread;
 use std::time::Duration;
 
+use rand::Rng;
+
 use super::{
     assert_grants_counted, eventually_async, load, policies, random, verify_limits, workload,
 };
 use crate::support::http::get;
-use crate::support::{Cluster, Freezer, Machine, Storage};
+use crate::support::{Cgroup, Cluster, Freezer, Load, Machine, Storage, Workload};
 
 const SICK: usize = 1;
 
-/// The node that owns the fewest keys of the standard load. Those are so few that another node may
-/// get clearly more checks than its peers, and such a node stays fit when it is short of CPU.
-async fn least_loaded_node(cluster: &Cluster) -> usize {
-    let admin = cluster.admin(0).await;
-    let mut owners = Vec::new();
-    for number in 0..workload().keys {
-        let found = admin.owner(&format!("key-{number}")).await.unwrap();
-        owners.push(found.owner.unwrap().address.unwrap());
-    }
-    let owned_keys = |&index: &usize| {
-        let address = cluster.address(index).to_string();
-        owners.iter().filter(|&owner| *owner == address).count()
-    };
-    (0..3).min_by_key(owned_keys).unwrap()
+/// The node that owns the first key of a load, which is the hot one.
+async fn owner_of_hot_key(cluster: &Cluster) -> usize {
+    let found = cluster.admin(0).await.owner("key-0").await.unwrap();
+    let address = found.owner.unwrap().address.unwrap();
+    let is_owner = |&index: &usize| cluster.address(index).to_string() == address;
+    (0..3).find(is_owner).unwrap()
 }
 
 /// Waits until the healthy nodes own all slots, and should do so although the `sick` one is up.
@@ -69,13 +63,20 @@ async fn one_nearly_full_disk_refuses_no_key_until_a_quorum_needs_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a quiet machine (tools/test --all)"]
-async fn a_node_that_keeps_freezing_hands_off_its_slots() {
+async fn a_node_that_keeps_freezing_hands_off_its_slots_even_if_it_is_the_busiest() {
     let cluster = Cluster::start_replicated(3, 3, &policies()).await;
     cluster.wait_in_sync().await;
     let client = cluster.client().connect().await.unwrap();
-    let load = load(&client, &mut random("a_node_that_keeps_freezing"));
+    let skewed = Workload {
+        hot: 1,
+        tasks: 48,
+        pause: Duration::from_millis(32),
+        ..workload()
+    };
+    let seed = random("a_node_that_keeps_freezing").random();
+    let load = Load::start(&client, &skewed, seed);
 
-    let sick = least_loaded_node(&cluster).await;
+    let sick = owner_of_hot_key(&cluster).await;
     let _freezer = Freezer::start(cluster.node(sick));
     wait_until_relieved(&cluster, sick).await;
     super::wait_for_decisions(&load, 3_000).await;
@@ -99,6 +100,39 @@ async fn a_node_that_keeps_freezing_hands_off_its_slots() {
             }
         });
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and a quiet machine (tools/test --all)"]
+async fn a_node_that_spends_its_cpu_quota_on_a_hot_key_stays_fit() {
+    let cluster = Cluster::start_replicated(3, 3, &policies()).await;
+    cluster.wait_in_sync().await;
+    cluster.wait_balanced().await;
+    let owner = owner_of_hot_key(&cluster).await;
+    let cgroup = Cgroup::enclose(cluster.node(owner).id());
+    cgroup.set_quota(100);
+
+    let client = cluster.client().denial_cache_size(0);
+    let client = client.connect().await.unwrap();
+    let one_key = Workload {
+        keys: 1,
+        tasks: 200,
+        ..workload()
+    };
+    let seed = random("a_node_that_spends_its_cpu_quota").random();
+    let load = Load::start(&client, &one_key, seed);
+
+    // The quota allows this much in 25 s, and a sick node hands off its slots after ten.
+    let goal = cgroup.cpu_time() + Duration::from_millis(2500);
+    let peer = cluster.admin((owner + 1) % 3).await;
+    while cgroup.cpu_time() < goal {
+        let view = peer.ring().await.unwrap();
+        let unfit = view.nodes.iter().find_map(|it| it.status.unfit_reason());
+        assert_eq!(unfit, None);
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+    assert_eq!(owner_of_hot_key(&cluster).await, owner);
+    verify_limits(load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

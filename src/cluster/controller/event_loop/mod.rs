@@ -32,6 +32,7 @@ use super::exchange::emptiness::Emptiness;
 use super::exchange::generation::{self, GenerationWriter};
 use super::exchange::relay_offers::RelayOffers;
 use super::handle::{ClusterHandle, ControllerCommand};
+use super::health::cpu_meter::CpuMeter;
 use super::health::disk_health;
 use super::health::fitness::{Fitness, Observation};
 use super::health::loss_alert::LossAlert;
@@ -96,6 +97,7 @@ pub(super) struct Controller {
     stall: StallTimer,
     loss_alert: LossAlert,
     fitness: Fitness,
+    cpu_meter: CpuMeter,
     relay_offers: RelayOffers,
     outgoing: OutgoingTransfers,
 
@@ -143,6 +145,7 @@ impl Controller {
             .generations()
             .lock()
             .clone_from(&generations);
+        let cpu_meter = CpuMeter::start(&workers);
         let runtimes = workers
             .into_iter()
             .map(|handle| {
@@ -204,6 +207,7 @@ impl Controller {
             stall: StallTimer::default(),
             loss_alert: LossAlert::default(),
             fitness: Fitness::new(info.node),
+            cpu_meter,
             outgoing: OutgoingTransfers::new(
                 Arc::clone(engine),
                 Arc::clone(replicator),
@@ -373,13 +377,16 @@ impl Controller {
             // Its own socket buffers may be dropping the packets.
             lossy_links.clear();
         }
+        let stalls = vitals.take_stalls();
+        let cpu = self.cpu_meter.take_sample();
         let observed = Observation {
             lossy_links,
             hears_peers_badly: vitals.hears_badly(&peers),
             peers,
             disk_space: self.engine.disk_space().latest(),
             clock: self.engine.wall_clock().verdict(),
-            stalls: vitals.take_stalls(),
+            stalls,
+            is_saturated: !stalls.cpu.is_zero() && cpu.is_saturated(),
             checks: load.take_offered(),
             unfit: members.unfit_nodes(),
         };

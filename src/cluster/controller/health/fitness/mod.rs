@@ -14,7 +14,9 @@
 //!
 //! Stalls are special because load causes them, and load moves with the slots. If each stalling
 //! node handed them off, an overloaded cluster would end up with a single owner. For the same
-//! reason, a node that waits for the CPU because it has [more work](workload) than its peers stays fit.
+//! reason, a node stays fit if its stalls come from its load: it has [more work](workload) than its
+//! peers, and is also [saturated](super::cpu_meter). Neither is enough alone. The busiest node can
+//! be frozen like any other, and one that spends its quota on an even share has too small a quota.
 //!
 //! The node returns when the symptom has been gone for a while. A starved node looks well as soon as
 //! it has no work, so that wait doubles with each relapse, as in BGP's flap damping (RFC 2439).
@@ -72,6 +74,8 @@ pub(in crate::controller) struct Observation {
     pub(in crate::controller) clock: ClockVerdict,
     /// Since the previous observation.
     pub(in crate::controller) stalls: Stalls,
+    /// Whether it has waited for the CPU while it was [saturated](super::cpu_meter).
+    pub(in crate::controller) is_saturated: bool,
     /// The checks that it was offered since the previous observation.
     pub(in crate::controller) checks: usize,
     /// The members that have announced that they are unfit, and are not down.
@@ -287,7 +291,7 @@ impl Fitness {
         let stalls = self.latest.stalls;
         let peers = self.peers.values();
         let peer_rates: Vec<_> = peers.map(|peer| peer.report.checks_per_second).collect();
-        stalls.cpu > stalls.disk && self.workload.exceeds(&peer_rates)
+        stalls.cpu > stalls.disk && self.latest.is_saturated && self.workload.exceeds(&peer_rates)
     }
 
     /// Whether this node has to own its slots however much it stalls.

@@ -160,19 +160,21 @@ fn a_node_must_stall_much_more_than_all_of_its_peers_for_ten_seconds() {
 }
 
 #[test]
-fn a_node_that_waits_for_the_cpu_leaves_only_if_it_has_no_more_work_than_its_peers() {
-    for (checks, leaves) in [
-        ([3000, 1000, 1000], false),
-        ([1100, 1000, 1000], true),
-        ([500, 1000, 1000], true),
-        ([64, 0, 0], true),
+fn a_node_that_waits_for_the_cpu_stays_only_if_it_has_more_work_and_is_saturated() {
+    for (checks, is_saturated, leaves) in [
+        ([3000, 1000, 1000], true, false),
+        ([3000, 1000, 1000], false, true),
+        ([1100, 1000, 1000], true, true),
+        ([500, 1000, 1000], true, true),
+        ([64, 0, 0], true, true),
     ] {
         let unfit = Cluster::new(3).run(30, |me, observed| {
             stalling(&[500, 0, 0])(me, observed);
             observed.checks = pick(&checks, me);
+            observed.is_saturated = is_saturated;
         });
         let expected = Vec::from_iter(leaves.then_some((0, ShortOfCpu)));
-        assert_eq!(unfit, expected, "{checks:?}");
+        assert_eq!(unfit, expected, "{checks:?}, saturated: {is_saturated}");
     }
 }
 

@@ -182,6 +182,14 @@ impl Host for Clocks {
         self.0.now()
     }
 
+    fn cpu_time(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn cpu_quota(&self) -> Option<u64> {
+        None
+    }
+
     fn boot_id(&self) -> String {
         "first boot".to_owned()
     }
