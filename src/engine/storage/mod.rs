@@ -38,6 +38,7 @@ mod version_marker;
 pub(crate) mod watermark;
 
 pub use meta::NodeIdentity;
+pub use timings::time_in_writes;
 
 #[cfg(test)]
 mod tests;

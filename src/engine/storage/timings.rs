@@ -2,10 +2,23 @@
 //!
 //! Timing a commit costs about 0.1 µs, against 10 µs or more for the commit itself.
 
+use std::cell::Cell;
 use std::fmt;
+use std::time::Duration;
 
 use ratelimit_core::telemetry::{Histogram, HistogramSnapshot};
 use ratelimit_core::types::MonoTime;
+
+thread_local! {
+    static TIME_IN_WRITES: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+/// For how long the calling thread has been blocked in the writes of commits so far.
+///
+/// A write blocks only the thread that leads its commit. The other threads go on deciding checks.
+pub fn time_in_writes() -> Duration {
+    TIME_IN_WRITES.get()
+}
 
 /// Reads the monotonic clock.
 pub(crate) type ClockFn = fn() -> MonoTime;
@@ -48,7 +61,11 @@ impl CommitTimings {
             TimedOp::Sync => &self.syncs,
         };
         let now = self.now();
-        histogram.record(now.since(started));
+        let duration = now.since(started);
+        histogram.record(duration);
+        if op == TimedOp::Write {
+            TIME_IN_WRITES.set(time_in_writes() + duration);
+        }
         now
     }
 

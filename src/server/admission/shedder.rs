@@ -6,8 +6,8 @@
 //!
 //! The worker's run queue is the only queue. A *round* begins with [`UNTIMED_CHECKS`] checks. Then a
 //! *marker*, which is an empty task, joins the queue, and the round lasts until that has got through.
-//! The marker's *delay* is the CPU time that others have taken. Whatever waits for a disk, a distant
-//! replica, a failover or its turn takes none, so slowness alone never looks like overload.
+//! The marker's *delay* is the time that this takes, less the time for which writes block the worker.
+//! A check that waits for a sync, a distant replica, a failover or its turn is not in the queue.
 //!
 //! A round is *late* if its delay is above the *target*, which follows from its checks' timeouts.
 //!
@@ -81,9 +81,39 @@ pub(crate) struct Arrival {
     pub(crate) caller_load: usize,
 }
 
+/// Returns for how long writes have blocked the worker so far.
+type WriteClock = fn() -> Duration;
+
+/// Measures elapsed time, but stands still during the worker's writes.
+///
+/// One write stores all checks that have arrived since the previous one, so it takes just as long if
+/// some are refused. Waiting for a core does count, because fewer checks would shorten that wait.
+#[derive(Debug, Clone, Copy)]
+struct Stopwatch {
+    started_at: MonoTime,
+    earlier_writes: Duration,
+    time_in_writes: WriteClock,
+}
+
+impl Stopwatch {
+    fn start(now: MonoTime, time_in_writes: WriteClock) -> Self {
+        Self {
+            started_at: now,
+            earlier_writes: time_in_writes(),
+            time_in_writes,
+        }
+    }
+
+    fn read(self, now: MonoTime) -> Duration {
+        let writes = (self.time_in_writes)().saturating_sub(self.earlier_writes);
+        now.since(self.started_at).saturating_sub(writes)
+    }
+}
+
 /// The admission state of one worker.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct LoadShedder {
+    time_in_writes: WriteClock,
     round: Round,
     previous_delay: Duration,
     /// How many of the latest rounds in a row were [slow](SLOW_ROUND).
@@ -99,10 +129,10 @@ struct Round {
     offered: [usize; PRIORITIES],
     admitted: [usize; PRIORITIES],
     shortest_timeout: Option<Duration>,
-    /// When the round exceeded [`UNTIMED_CHECKS`].
-    marked_at: Option<MonoTime>,
-    /// When it exceeded [`MAX_BURST`].
-    burst_exceeded_at: Option<MonoTime>,
+    /// Runs once the round has exceeded [`UNTIMED_CHECKS`].
+    since_marker: Option<Stopwatch>,
+    /// Runs once it has exceeded [`MAX_BURST`].
+    since_burst: Option<Stopwatch>,
 }
 
 impl Round {
@@ -121,8 +151,8 @@ impl Round {
 
     /// Whether the round has taken so long that a check with this `timeout` would end too late.
     fn is_too_long_for(&self, timeout: Duration, now: MonoTime) -> bool {
-        self.burst_exceeded_at
-            .is_some_and(|since| now.since(since) > max_queue_wait(timeout))
+        self.since_burst
+            .is_some_and(|stopwatch| stopwatch.read(now) > max_queue_wait(timeout))
     }
 }
 
@@ -158,6 +188,17 @@ impl Budget {
 }
 
 impl LoadShedder {
+    pub(crate) fn new(time_in_writes: WriteClock) -> Self {
+        Self {
+            time_in_writes,
+            round: Round::default(),
+            previous_delay: Duration::ZERO,
+            slow_rounds: 0,
+            previous_capacity: 0,
+            budget: None,
+        }
+    }
+
     /// Whether [`admit`](Self::admit) may refuse a check with this `timeout`. If not, its priority
     /// does not matter.
     pub(crate) fn is_shedding(&self, timeout: Duration, now: MonoTime) -> bool {
@@ -166,7 +207,7 @@ impl LoadShedder {
 
     /// Whether the round waits for its marker, which must then call [`end_round`](Self::end_round).
     pub(crate) const fn awaits_marker(&self) -> bool {
-        self.round.marked_at.is_some()
+        self.round.since_marker.is_some()
     }
 
     /// Whether the worker has no time to spare, although its delay may be below the target. It takes
@@ -191,13 +232,13 @@ impl LoadShedder {
         let shortest = round.shortest_timeout.unwrap_or(Duration::MAX);
         round.shortest_timeout = Some(shortest.min(arrival.timeout));
 
-        if round.offered() > UNTIMED_CHECKS && round.marked_at.is_none() {
-            round.marked_at = Some(now);
+        if round.offered() > UNTIMED_CHECKS && round.since_marker.is_none() {
+            round.since_marker = Some(Stopwatch::start(now, self.time_in_writes));
             // Only here, so that a budget holds throughout a round that outlasts it.
             self.budget.take_if(|budget| now > budget.expires_at);
         }
-        if round.offered() > MAX_BURST {
-            round.burst_exceeded_at.get_or_insert(now);
+        if round.offered() > MAX_BURST && round.since_burst.is_none() {
+            round.since_burst = Some(Stopwatch::start(now, self.time_in_writes));
         }
     }
 
@@ -216,7 +257,7 @@ impl LoadShedder {
     /// Records that the marker has got through the queue. Returns how many checks the round was offered.
     pub(crate) fn end_round(&mut self, now: MonoTime) -> usize {
         let round = std::mem::take(&mut self.round);
-        let delay = now.since(round.marked_at.unwrap_or(now));
+        let delay = round.since_marker.map_or(Duration::ZERO, |it| it.read(now));
         let target = round.target();
         let capacity = scale(round.admitted(), delay, target);
         let previous_delay = std::mem::replace(&mut self.previous_delay, delay);
@@ -256,6 +297,8 @@ fn scale(checks: usize, delay: Duration, target: Duration) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use proptest::collection::vec;
     use proptest::prelude::*;
 
@@ -266,12 +309,28 @@ mod tests {
     const REFUSAL_COST: Duration = Duration::from_micros(10);
     const CAPACITY: u64 = 10_000;
 
+    thread_local! {
+        static TIME_IN_WRITES: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    }
+
     /// A worker whose rounds each take what has arrived during the previous one.
-    #[derive(Default)]
     struct Worker {
         shedder: LoadShedder,
         now: MonoTime,
         last_round: Duration,
+        /// Each round ends with a write.
+        write_latency: Duration,
+    }
+
+    impl Default for Worker {
+        fn default() -> Self {
+            Self {
+                shedder: LoadShedder::new(|| TIME_IN_WRITES.get()),
+                now: MonoTime::default(),
+                last_round: Duration::ZERO,
+                write_latency: Duration::ZERO,
+            }
+        }
     }
 
     /// The checks of one priority.
@@ -299,6 +358,11 @@ mod tests {
             }
         }
 
+        fn write(&mut self, latency: Duration) {
+            self.now = self.now.plus(latency);
+            TIME_IN_WRITES.set(TIME_IN_WRITES.get() + latency);
+        }
+
         /// Offers `rate` checks a second, whose priorities follow the `pattern`.
         fn run(&mut self, seconds: u64, rate: u64, pattern: &[Priority]) -> [Counts; PRIORITIES] {
             let mut counts = [Counts::default(); PRIORITIES];
@@ -310,6 +374,7 @@ mod tests {
                 for _ in 0..arrived {
                     self.offer(*priorities.next().unwrap(), &mut counts);
                 }
+                self.write(self.write_latency);
                 if self.shedder.awaits_marker() {
                     self.shedder.end_round(self.now);
                 }
@@ -345,6 +410,33 @@ mod tests {
         let counts = worker.run(1, CAPACITY, &[Priority::New]);
         assert_eq!(counts[Priority::New as usize].refused, 0);
         assert!(worker.shedder.is_busy());
+    }
+
+    #[test]
+    fn slow_writes_are_not_load_but_a_flood_beside_them_is() {
+        for write_ms in [20, 40, 150] {
+            let mut worker = Worker {
+                write_latency: Duration::from_millis(write_ms),
+                ..Worker::default()
+            };
+            let [_, new, _] = worker.run(5, CAPACITY / 10, &[Priority::New]);
+            assert_eq!(new.refused, 0, "{write_ms} ms");
+            assert!(!worker.shedder.is_busy(), "{write_ms} ms");
+
+            let [_, new, _] = worker.run(5, 2 * CAPACITY, &[Priority::New]);
+            assert!(new.refused > 0, "{write_ms} ms");
+        }
+    }
+
+    #[test]
+    fn a_long_write_does_not_end_a_burst() {
+        let mut worker = Worker::default();
+        let mut counts = [Counts::default(); PRIORITIES];
+        for _ in 0..2 {
+            (0..2 * MAX_BURST).for_each(|_| worker.offer(Priority::New, &mut counts));
+            worker.write(TIMEOUT / 2);
+        }
+        assert_eq!(counts[Priority::New as usize].refused, 0);
     }
 
     #[test]

@@ -15,6 +15,7 @@ use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::runtime::simulation::{self, AdmissionEvent};
 use ratelimit_core::types::MonoTime;
 use ratelimit_engine::Engine;
+use ratelimit_engine::storage::time_in_writes;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 
@@ -56,10 +57,19 @@ struct Worker {
     queue_marker: Notify,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct WorkerState {
     shedder: LoadShedder,
     keys: HotKeyDetector,
+}
+
+impl Default for WorkerState {
+    fn default() -> Self {
+        Self {
+            shedder: LoadShedder::new(time_in_writes),
+            keys: HotKeyDetector::default(),
+        }
+    }
 }
 
 impl Shedding {

@@ -58,6 +58,9 @@ const MIN_DECIDED_PERCENT_AFTER_DEATH: u64 = 30;
 /// The share of the bystanders' checks that is decided beside a hot key.
 const MIN_SERVED_PERCENT: usize = 99;
 
+/// A node writes its own commits and those of two peers, which together exceed the shedder's target.
+const SLOW_WRITE: Millis = 40;
+
 const BYSTANDER_INTERVAL: Millis = 50;
 const SPENT_KEYS: u32 = 12;
 const VICTIM: MachineId = 2;
@@ -73,6 +76,8 @@ pub(crate) enum Circumstance {
     Death,
     /// The nodes are 10 ms apart, and each grant waits for an fsync
     ZonesAndFsync,
+    /// Each write blocks a node for 40 ms
+    SlowWrites,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -188,6 +193,11 @@ pub(crate) fn run(percent: u64, circumstances: &[Circumstance]) {
         world.machine(id).set_cpu_slowdown(slowdown);
     }
     let capacity = measure_capacity(&mut world, &flooder, hot_key);
+    if has(Circumstance::SlowWrites) {
+        for id in world.machines() {
+            world.machine(id).set_write_latency(SLOW_WRITE);
+        }
+    }
 
     let span = if has(Circumstance::Long) {
         LONG_FLOOD_SPAN

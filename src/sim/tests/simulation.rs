@@ -204,6 +204,7 @@ mod flood {
         a_node_dies: "--flood 200 --with death,long",
         half: "--flood 50 --with death",
         half_across_zones: "--flood 50 --with zones-and-fsync,death",
+        slow_writes: "--flood 10 --with slow-writes",
     }
 }
 

@@ -25,6 +25,7 @@ format = \"json\"
 pub(crate) struct Sandbox {
     dir: TempDir,
     data: PathBuf,
+    workers: String,
 }
 
 impl Sandbox {
@@ -32,7 +33,11 @@ impl Sandbox {
     pub(crate) fn new(policies: &str) -> Self {
         let dir = TempDir::new().unwrap();
         let data = dir.path().join("data");
-        let sandbox = Self { dir, data };
+        let sandbox = Self {
+            dir,
+            data,
+            workers: workers(),
+        };
         std::fs::write(sandbox.policies(), policies).unwrap();
         std::fs::write(sandbox.settings(), SETTINGS).unwrap();
         sandbox
@@ -45,6 +50,12 @@ impl Sandbox {
             data,
             ..Self::new(policies)
         }
+    }
+
+    /// Gives the node this many workers, whatever the environment says.
+    pub(crate) fn with_workers(self, count: usize) -> Self {
+        let workers = count.to_string();
+        Self { workers, ..self }
     }
 
     /// The data directory.
@@ -88,7 +99,7 @@ impl Sandbox {
         command.arg("--data-dir").arg(&self.data);
         command.arg("--certs").arg(self.certs());
         command.arg("--listen").arg(listen.to_string());
-        command.arg("--workers").arg(workers());
+        command.arg("--workers").arg(&self.workers);
         command.env_remove("RUST_LOG").stdin(Stdio::null());
         command
     }
