@@ -4,43 +4,39 @@
 //! their responses come (*congestion collapse*). So it *sheds* the excess: it refuses those checks
 //! before it has done anything for them (Yanacek, "Using load shedding to avoid overload").
 //!
-//! The worker's run queue is the only queue. A *round* begins with [`UNTIMED_CHECKS`] checks. Then a
-//! *marker*, which is an empty task, joins the queue, and the round lasts until that has got through.
-//! The marker's *delay* is the time that this takes, less the time for which writes block the worker.
-//! A check that waits for a sync, a distant replica, a failover or its turn is not in the queue.
+//! # Measuring
 //!
-//! A round is *late* if its delay is above the *target*, which follows from its checks' timeouts.
+//! The worker's run queue is the only queue. Once the worker has been offered some checks, an empty
+//! task, the *marker*, joins that queue. A *round* ends when the marker has got through, and its
+//! *delay* is how long that has taken, less the time for which writes have blocked the worker. A check
+//! that waits for a sync, a distant replica, a failover or its turn is not in the queue.
 //!
-//! | rounds | the next round admits |
-//! |---|---|
-//! | are on time, or their delay is shrinking | everything |
-//! | are late, after a round that was slow too | as many checks as would have met the target: the *budget* |
-//! | refuse checks | that budget, corrected by the latest delay |
-//! | have been on time and refused nothing for a second | everything again |
+//! # The budget
 //!
-//! For example, if 1,200 checks cause a delay of 200 ms and the target is 100 ms, the budget is 600. As
-//! in Nichols and Jacobson, "Controlling Queue Delay" (2012), only a standing queue counts, so a burst
-//! passes.
+//! A *budget* is the number of checks that a round admits. It keeps the delay at the *target*. For
+//! example, if 1,200 checks cause a delay of 200 ms and the target is 100 ms, the budget is 600.
+//!
+//! | the worker has | the round that has ended | the next round admits |
+//! |---|---|---|
+//! | no budget | shows a [standing queue](LoadShedder::has_standing_queue), or has refused checks | as many checks as would have met the target |
+//! | no budget | does not | everything |
+//! | a budget | has refused checks | that budget, scaled by the latest delay |
+//! | a budget | has refused none, but shows a standing queue | as many checks as would have met the target |
+//! | a budget | does neither | that budget, until it [expires](BUDGET_LIFETIME) |
+//!
+//! The budget is [shared](Budget::new) among the [priorities](Priority).
+//!
+//! # Within a round
+//!
+//! Two rules apply with or without a budget. The first [`MIN_BUDGET`] checks are always admitted. And
+//! a flood that arrives all at once, before any round has ended, is [cut off](Round::is_too_long_for).
 
 use std::time::Duration;
 
 use ratelimit_core::types::{MonoTime, has_room, max_queue_wait};
 
-/// A round's delay is measured only after this many checks, so that light traffic rarely pays for it.
+/// The marker is queued only after this many checks, so that light traffic rarely pays for it.
 const UNTIMED_CHECKS: usize = 64;
-
-/// Every round admits this many checks, so a few callers are never refused, however slow the node is.
-const MIN_BUDGET: usize = 192;
-
-/// A round admits at least one in this many checks, even if refusing the rest takes all of its time.
-const MIN_ADMITTED_SHARE: usize = 32;
-
-/// Each priority gets at least this fraction of the budget.
-const MIN_PRIORITY_SHARE: usize = 8;
-
-/// A round that has no budget still stops admitting once its checks beyond this many have taken too
-/// long. That covers a flood which arrives all at once.
-const MAX_BURST: usize = 512;
 
 /// The target is this fraction of the round's shortest timeout, because a check passes through the
 /// queues of three nodes, and through some of them several times.
@@ -52,11 +48,30 @@ const MIN_TARGET: Duration = Duration::from_millis(100);
 /// Pings wait for the worker too.
 const MAX_TARGET: Duration = Duration::from_millis(250);
 
-/// A worker that has time to spare gets through its queue far sooner.
+/// A round with a longer delay is *slow*. A worker that has time to spare needs far less.
 const SLOW_ROUND: Duration = Duration::from_millis(25);
+
+/// A queue is draining if its delay is below this share of the previous one.
+const DRAINING_PERCENT: u32 = 75;
+
+/// Every round admits this many checks, so a few callers are never refused, however slow the node is.
+const MIN_BUDGET: usize = 192;
+
+/// A budget covers at least one in this many checks, even if refusing the rest takes all of the
+/// worker's time. Only callers that do not bound their checks in flight get that far.
+const MIN_ADMITTED_SHARE: usize = 32;
+
+/// A budget grows at most by this factor in a round, because a short round says little about a long one.
+const MAX_GROWTH: u32 = 2;
 
 /// How long a budget outlasts the last round that has needed it.
 const BUDGET_LIFETIME: Duration = Duration::from_secs(1);
+
+/// Each priority gets at least one in this many checks of the budget.
+const MIN_PRIORITY_SHARE: usize = 8;
+
+/// A round of up to this many checks is never cut off, however long a pause makes it.
+const MAX_BURST: usize = 512;
 
 /// Which checks get a round's budget first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,14 +125,14 @@ impl Stopwatch {
     }
 }
 
-/// The admission state of one worker.
+/// One worker's current round, and what it has learnt from the earlier ones.
 #[derive(Debug)]
 pub(crate) struct LoadShedder {
     time_in_writes: WriteClock,
     round: Round,
     previous_delay: Duration,
-    /// How many of the latest rounds in a row were [slow](SLOW_ROUND).
-    slow_rounds: u32,
+    /// Whether the latest two rounds were [slow](SLOW_ROUND).
+    is_busy: bool,
     /// The checks that would have met the target in the previous round.
     previous_capacity: usize,
     budget: Option<Budget>,
@@ -144,12 +159,19 @@ impl Round {
         self.admitted.iter().sum()
     }
 
+    fn has_refused(&self) -> bool {
+        self.admitted() < self.offered()
+    }
+
     fn target(&self) -> Duration {
         let timeout = self.shortest_timeout.unwrap_or_default();
         (timeout / TARGETS_PER_TIMEOUT).clamp(MIN_TARGET, MAX_TARGET)
     }
 
-    /// Whether the round has taken so long that a check with this `timeout` would end too late.
+    /// Whether the round has taken so long that a check with this `timeout` might not end in time.
+    ///
+    /// For example, of 60,000 checks that arrive at once with a timeout of 3 s, the worker admits
+    /// [`MAX_BURST`], and then as many as it can start in 750 ms.
     fn is_too_long_for(&self, timeout: Duration, now: MonoTime) -> bool {
         self.since_burst
             .is_some_and(|stopwatch| stopwatch.read(now) > max_queue_wait(timeout))
@@ -193,7 +215,7 @@ impl LoadShedder {
             time_in_writes,
             round: Round::default(),
             previous_delay: Duration::ZERO,
-            slow_rounds: 0,
+            is_busy: false,
             previous_capacity: 0,
             budget: None,
         }
@@ -213,7 +235,7 @@ impl LoadShedder {
     /// Whether the worker has no time to spare, although its delay may be below the target. It takes
     /// two slow rounds in a row, because one may be due to a pause.
     pub(crate) const fn is_busy(&self) -> bool {
-        self.slow_rounds >= 2
+        self.is_busy
     }
 
     /// Returns whether the checks may start.
@@ -258,40 +280,48 @@ impl LoadShedder {
     pub(crate) fn end_round(&mut self, now: MonoTime) -> usize {
         let round = std::mem::take(&mut self.round);
         let delay = round.since_marker.map_or(Duration::ZERO, |it| it.read(now));
-        let target = round.target();
-        let capacity = scale(round.admitted(), delay, target);
-        let previous_delay = std::mem::replace(&mut self.previous_delay, delay);
-        let previous_capacity = std::mem::replace(&mut self.previous_capacity, capacity);
 
-        self.slow_rounds = if delay > SLOW_ROUND {
-            self.slow_rounds.saturating_add(1)
-        } else {
-            0
-        };
-
-        // A pause follows a quick round, and after it each round is much shorter than the one before.
-        let is_lasting = previous_delay > target / 3 && delay >= previous_delay * 3 / 4;
-        let is_standing_queue = delay > target && is_lasting;
-        let has_refused = round.admitted() < round.offered();
-        let checks = match self.budget {
-            Some(budget) if has_refused => {
-                Some(scale(budget.checks.min(round.offered()), delay, target))
-            }
-            // The better of the two, because a round may have been held up by something else.
-            _ if is_standing_queue || has_refused => Some(capacity.max(previous_capacity)),
-            _ => None,
-        };
-        if let Some(checks) = checks {
+        if let Some(checks) = self.next_budget(&round, delay) {
             self.budget = Some(Budget::new(checks, &round, now));
         }
+        self.is_busy = delay > SLOW_ROUND && self.previous_delay > SLOW_ROUND;
+        self.previous_capacity = scale(round.admitted(), delay, round.target());
+        self.previous_delay = delay;
         round.offered()
+    }
+
+    /// The budget that `round` and its `delay` call for, or `None` if nothing has to change.
+    fn next_budget(&self, round: &Round, delay: Duration) -> Option<usize> {
+        let target = round.target();
+        if let Some(budget) = self.budget
+            && round.has_refused()
+        {
+            let checks = budget.checks.min(round.offered());
+            return Some(scale(checks, delay, target));
+        }
+
+        let needs_budget = round.has_refused() || self.has_standing_queue(delay, target);
+        let capacity = scale(round.admitted(), delay, target);
+        // The better of the two, because a round may have been held up by something else.
+        needs_budget.then_some(capacity.max(self.previous_capacity))
+    }
+
+    /// Whether `delay` is above the target, and will not go away by itself. Only such a queue is a
+    /// reason to shed (Nichols and Jacobson, "Controlling Queue Delay", 2012).
+    ///
+    /// For example, delays of 60 and 120 ms show one. Delays of 5, 400, 200 and 100 ms are a burst or
+    /// a pause, whose backlog is draining.
+    fn has_standing_queue(&self, delay: Duration, target: Duration) -> bool {
+        let is_sudden = self.previous_delay <= target / 3;
+        let is_draining = delay < self.previous_delay * DRAINING_PERCENT / 100;
+        delay > target && !is_sudden && !is_draining
     }
 }
 
-/// Returns how many checks would cause the `target` delay, if `checks` have caused `delay`. That is
-/// at most twice as many, because a short round says little about a long one.
+/// Returns how many checks would cause the `target` delay, if `checks` have caused `delay`.
 fn scale(checks: usize, delay: Duration, target: Duration) -> usize {
-    let scaled = checks as u128 * target.as_micros() / delay.max(target / 2).as_micros();
+    let delay = delay.max(target / MAX_GROWTH);
+    let scaled = checks as u128 * target.as_micros() / delay.as_micros();
     usize::try_from(scaled).unwrap_or(usize::MAX)
 }
 
@@ -397,6 +427,14 @@ mod tests {
             assert!(new.admitted / 10 >= ideal * 9 / 10, "{factor}: {new:?}");
             assert!(worker.last_round < 2 * MIN_TARGET, "{factor}");
         }
+    }
+
+    #[test]
+    fn a_flood_whose_refusals_take_all_of_the_time_still_gets_a_share() {
+        let mut worker = Worker::default();
+        worker.run(2, 11 * CAPACITY, &[Priority::New]);
+        let [_, new, _] = worker.run(2, 11 * CAPACITY, &[Priority::New]);
+        assert!(new.admitted > new.refused / 64, "{new:?}");
     }
 
     #[test]
