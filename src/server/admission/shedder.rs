@@ -312,7 +312,7 @@ impl LoadShedder {
     /// For example, delays of 60 and 120 ms show one. Delays of 5, 400, 200 and 100 ms are a burst or
     /// a pause, whose backlog is draining.
     fn has_standing_queue(&self, delay: Duration, target: Duration) -> bool {
-        let is_sudden = self.previous_delay <= target / 3;
+        let is_sudden = self.previous_delay <= SLOW_ROUND;
         let is_draining = delay < self.previous_delay * DRAINING_PERCENT / 100;
         delay > target && !is_sudden && !is_draining
     }
