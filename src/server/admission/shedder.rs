@@ -133,8 +133,6 @@ pub(crate) struct LoadShedder {
     previous_delay: Duration,
     /// Whether the latest two rounds were [slow](SLOW_ROUND).
     is_busy: bool,
-    /// The checks that would have met the target in the previous round.
-    previous_capacity: usize,
     budget: Option<Budget>,
 }
 
@@ -216,7 +214,6 @@ impl LoadShedder {
             round: Round::default(),
             previous_delay: Duration::ZERO,
             is_busy: false,
-            previous_capacity: 0,
             budget: None,
         }
     }
@@ -285,7 +282,6 @@ impl LoadShedder {
             self.budget = Some(Budget::new(checks, &round, now));
         }
         self.is_busy = delay > SLOW_ROUND && self.previous_delay > SLOW_ROUND;
-        self.previous_capacity = scale(round.admitted(), delay, round.target());
         self.previous_delay = delay;
         round.offered()
     }
@@ -301,9 +297,7 @@ impl LoadShedder {
         }
 
         let needs_budget = round.has_refused() || self.has_standing_queue(delay, target);
-        let capacity = scale(round.admitted(), delay, target);
-        // The better of the two, because a round may have been held up by something else.
-        needs_budget.then_some(capacity.max(self.previous_capacity))
+        needs_budget.then(|| scale(round.admitted(), delay, target))
     }
 
     /// Whether `delay` is above the target, and will not go away by itself. Only such a queue is a
