@@ -38,15 +38,9 @@ use ratelimit_core::types::{MonoTime, has_room, max_queue_wait};
 /// The marker is queued only after this many checks, so that light traffic rarely pays for it.
 const UNTIMED_CHECKS: usize = 64;
 
-/// The target is this fraction of the round's shortest timeout, because a check passes through the
-/// queues of three nodes, and through some of them several times.
-const TARGETS_PER_TIMEOUT: u32 = 40;
-
-/// No caller can lower the target further, since that would refuse the checks of others.
-const MIN_TARGET: Duration = Duration::from_millis(100);
-
-/// Pings wait for the worker too.
-const MAX_TARGET: Duration = Duration::from_millis(250);
+/// The delay that a budget aims at. It is a small part of a timeout, because a check passes through
+/// the queues of three nodes, and through some of them several times.
+const TARGET: Duration = Duration::from_millis(100);
 
 /// A round with a longer delay is *slow*. A worker that has time to spare needs far less.
 const SLOW_ROUND: Duration = Duration::from_millis(25);
@@ -141,7 +135,6 @@ struct Round {
     /// By priority.
     offered: [usize; PRIORITIES],
     admitted: [usize; PRIORITIES],
-    shortest_timeout: Option<Duration>,
     /// Runs once the round has exceeded [`UNTIMED_CHECKS`].
     since_marker: Option<Stopwatch>,
     /// Runs once it has exceeded [`MAX_BURST`].
@@ -159,11 +152,6 @@ impl Round {
 
     fn has_refused(&self) -> bool {
         self.admitted() < self.offered()
-    }
-
-    fn target(&self) -> Duration {
-        let timeout = self.shortest_timeout.unwrap_or_default();
-        (timeout / TARGETS_PER_TIMEOUT).clamp(MIN_TARGET, MAX_TARGET)
     }
 
     /// Whether the round has taken so long that a check with this `timeout` might not end in time.
@@ -248,8 +236,6 @@ impl LoadShedder {
     fn record_offer(&mut self, arrival: Arrival, now: MonoTime) {
         let round = &mut self.round;
         round.offered[arrival.priority as usize] += arrival.checks;
-        let shortest = round.shortest_timeout.unwrap_or(Duration::MAX);
-        round.shortest_timeout = Some(shortest.min(arrival.timeout));
 
         if round.offered() > UNTIMED_CHECKS && round.since_marker.is_none() {
             round.since_marker = Some(Stopwatch::start(now, self.time_in_writes));
@@ -288,16 +274,15 @@ impl LoadShedder {
 
     /// The budget that `round` and its `delay` call for, or `None` if nothing has to change.
     fn next_budget(&self, round: &Round, delay: Duration) -> Option<usize> {
-        let target = round.target();
         if let Some(budget) = self.budget
             && round.has_refused()
         {
             let checks = budget.checks.min(round.offered());
-            return Some(scale(checks, delay, target));
+            return Some(scale(checks, delay));
         }
 
-        let needs_budget = round.has_refused() || self.has_standing_queue(delay, target);
-        needs_budget.then(|| scale(round.admitted(), delay, target))
+        let needs_budget = round.has_refused() || self.has_standing_queue(delay);
+        needs_budget.then(|| scale(round.admitted(), delay))
     }
 
     /// Whether `delay` is above the target, and will not go away by itself. Only such a queue is a
@@ -305,17 +290,17 @@ impl LoadShedder {
     ///
     /// For example, delays of 60 and 120 ms show one. Delays of 5, 400, 200 and 100 ms are a burst or
     /// a pause, whose backlog is draining.
-    fn has_standing_queue(&self, delay: Duration, target: Duration) -> bool {
+    fn has_standing_queue(&self, delay: Duration) -> bool {
         let is_sudden = self.previous_delay <= SLOW_ROUND;
         let is_draining = delay < self.previous_delay * DRAINING_PERCENT / 100;
-        delay > target && !is_sudden && !is_draining
+        delay > TARGET && !is_sudden && !is_draining
     }
 }
 
-/// Returns how many checks would cause the `target` delay, if `checks` have caused `delay`.
-fn scale(checks: usize, delay: Duration, target: Duration) -> usize {
-    let delay = delay.max(target / MAX_GROWTH);
-    let scaled = checks as u128 * target.as_micros() / delay.as_micros();
+/// Returns how many checks would cause the [`TARGET`] delay, if `checks` have caused `delay`.
+fn scale(checks: usize, delay: Duration) -> usize {
+    let delay = delay.max(TARGET / MAX_GROWTH);
+    let scaled = checks as u128 * TARGET.as_micros() / delay.as_micros();
     usize::try_from(scaled).unwrap_or(usize::MAX)
 }
 
@@ -419,7 +404,7 @@ mod tests {
             // With x checks, the second is used up if 100 x + 10 (offered - x) = 1,000,000.
             let ideal = (1_000_000 - 10 * factor * CAPACITY) / 90;
             assert!(new.admitted / 10 >= ideal * 9 / 10, "{factor}: {new:?}");
-            assert!(worker.last_round < 2 * MIN_TARGET, "{factor}");
+            assert!(worker.last_round < 2 * TARGET, "{factor}");
         }
     }
 
