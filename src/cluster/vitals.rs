@@ -127,9 +127,9 @@ impl VitalsMonitor {
 
     /// The neighbours whose links lose packets. There are none while this node cannot keep up,
     /// because it then drops packets itself, from its full socket buffers.
-    pub(crate) fn lossy_links(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn lossy_links(&self, is_overloaded: bool) -> BTreeSet<NodeId> {
         let vitals = self.report();
-        if vitals.bottleneck().is_some() {
+        if is_overloaded || vitals.bottleneck().is_some() {
             return BTreeSet::new();
         }
         let lossy = vitals.links.iter().filter(|link| link.is_lossy());

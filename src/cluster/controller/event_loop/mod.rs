@@ -372,20 +372,16 @@ impl Controller {
         let mut peers = self.coordinator.neighbours().clone();
         peers.retain(|&peer| !members.is_down(peer));
         let load = self.engine.load();
-        let mut lossy_links = vitals.lossy_links();
-        if load.is_overloaded(now) {
-            // Its own socket buffers may be dropping the packets.
-            lossy_links.clear();
-        }
         let stalls = vitals.take_stalls();
         let cpu = self.cpu_meter.take_sample();
         let observed = Observation {
-            lossy_links,
+            lossy_links: vitals.lossy_links(load.is_overloaded(now)),
             hears_peers_badly: vitals.hears_badly(&peers),
             peers,
             disk_space: self.engine.disk_space().latest(),
             clock: self.engine.wall_clock().verdict(),
             stalls,
+            // A node that does not stall need not read its quota.
             is_saturated: !stalls.cpu.is_zero() && cpu.is_saturated(),
             checks: load.take_offered(),
             unfit: members.unfit_nodes(),
