@@ -1,6 +1,7 @@
 //! Measures what can slow this node down: its CPU, its disk, and the links to its neighbours.
 //!
 //! The replication streams' timer and pings supply the samples, so nothing extra runs or is sent.
+//! `src/docs/internals/slowness.md` shows how this relates to the other measures of slowness.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::AddAssign;

@@ -3,6 +3,7 @@
 //! A worker that starts more than it can finish delays everything, until all callers have left before
 //! their responses come (*congestion collapse*). So it *sheds* the excess: it refuses those checks
 //! before it has done anything for them (Yanacek, "Using load shedding to avoid overload").
+//! `src/docs/internals/slowness.md` shows how this relates to the other measures of slowness.
 //!
 //! # Measuring
 //!
