@@ -136,7 +136,7 @@ pub trait GrantTracker: Send + Sync {
         None
     }
 
-    /// Whether the node's load explains why a commit or a response is late.
+    /// Whether the node's load explains why a commit or a response takes so long.
     fn is_busy(&self) -> bool {
         false
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ratelimit_core::types::MonoTime;
 
 /// A node still counts as overloaded or busy for this long afterwards, because the checks that it has
-/// admitted may be late.
+/// admitted may still time out.
 const MEMORY: Duration = Duration::from_secs(1);
 
 /// The recent load on all workers.
@@ -49,7 +49,7 @@ impl LoadMeter {
 
     /// Whether a worker has shed checks, or has had no time to spare, within the last second.
     ///
-    /// A node can be late without shedding anything: if every round takes 80 ms, a commit that needs
+    /// Checks can time out without any being shed: if every round takes 80 ms, a commit that needs
     /// a dozen rounds to get through the queues of two nodes takes a second.
     pub fn is_busy(&self, now: MonoTime) -> bool {
         self.is_overloaded(now) || now.as_ns() < self.busy_until_ns.load(Ordering::Relaxed)

@@ -29,12 +29,12 @@ pub(crate) const MAX_WAIT_FOR_BATCH: Duration = Duration::from_millis(5);
 /// The quorum timeout with which a wait ends as soon as this node has stored the commits.
 pub(super) const OWN_COPY_ONLY: Option<Duration> = Some(Duration::ZERO);
 
-/// The intervals at which late grants are examined one by one.
-const LATE_GRANT_BACKOFF: Backoff = Backoff::new(MAX_WAIT_FOR_BATCH, MAX_LATE_GRANT_INTERVAL);
-const MAX_LATE_GRANT_INTERVAL: Duration = Duration::from_millis(100);
+/// The intervals at which unfinished grants are examined one by one.
+const GRANT_POLL_BACKOFF: Backoff = Backoff::new(MAX_WAIT_FOR_BATCH, MAX_GRANT_POLL_INTERVAL);
+const MAX_GRANT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Yields final results by their index in the batch, and further tasks for its other checks.
-pub(crate) type LateTask = BoxedTask<DeferredResults>;
+pub(crate) type ResultTask = BoxedTask<DeferredResults>;
 
 /// What a check inherits from the request that it arrived in.
 #[derive(Debug, Clone, Copy)]
@@ -46,21 +46,21 @@ pub(crate) struct CheckTerms {
 
 /// Checks that have been decided here, or deferred to another node or a disk read.
 pub(crate) struct CheckBatch {
-    /// One per check. Those in `late` are `Unavailable`, so that a lost task grants nothing.
+    /// One per check. Those in `unfinished` are `Unavailable`, so that a lost task grants nothing.
     decisions: Vec<PendingDecision>,
     /// The indices of the checks whose results come from `tasks`.
-    late: Vec<usize>,
-    tasks: Vec<LateTask>,
+    unfinished: Vec<usize>,
+    tasks: Vec<ResultTask>,
 }
 
 /// The outcome of [`CheckBatch::finish_early`].
 pub(crate) struct PartialResults {
-    /// One per check. All are final, except for the placeholders at `late`.
+    /// One per check. All are final, except for the placeholders at `unfinished`.
     pub(crate) results: Vec<CheckResult>,
     /// In ascending order.
-    pub(crate) late: Vec<usize>,
-    /// Together they yield each late result exactly once.
-    pub(crate) tasks: Vec<LateTask>,
+    pub(crate) unfinished: Vec<usize>,
+    /// Together they yield each unfinished result exactly once.
+    pub(crate) tasks: Vec<ResultTask>,
 }
 
 impl CheckBatch {
@@ -75,23 +75,23 @@ impl CheckBatch {
         let mut decisions = Vec::with_capacity(checks.len());
         let refusals = dispatcher.shed(checks, &terms);
         let backend = dispatcher.backend();
-        let late = if refusals.is_empty() {
+        let unfinished = if refusals.is_empty() {
             backend.decide_locally(checks, mode, &mut decisions)
         } else {
             decide_except(backend, checks, mode, refusals, &mut decisions)
         };
         assert_eq!(decisions.len(), checks.len(), "one decision per check");
-        if late.is_empty() {
+        if unfinished.is_empty() {
             let tasks = Vec::new();
             return Self {
                 decisions,
-                late,
+                unfinished,
                 tasks,
             };
         }
 
-        let mut deferred = Vec::with_capacity(late.len());
-        for &index in &late {
+        let mut deferred = Vec::with_capacity(unfinished.len());
+        for &index in &unfinished {
             decisions[index] = PendingDecision::PLACEHOLDER;
             let request = &checks[index];
             let CheckTerms { timeout, load } = terms(index);
@@ -102,10 +102,10 @@ impl CheckBatch {
                 load,
             });
         }
-        let tasks = defer(dispatcher, &deferred, late.clone());
+        let tasks = defer(dispatcher, &deferred, unfinished.clone());
         Self {
             decisions,
-            late,
+            unfinished,
             tasks,
         }
     }
@@ -114,20 +114,20 @@ impl CheckBatch {
     pub(crate) fn failed(checks: usize, error: WireError) -> Self {
         Self {
             decisions: vec![PendingDecision::failed(error); checks],
-            late: Vec::new(),
+            unfinished: Vec::new(),
             tasks: Vec::new(),
         }
     }
 
     /// The ascending indices of the checks that were deferred, and so have not taken effect yet.
     pub(crate) fn deferred(&self) -> &[usize] {
-        &self.late
+        &self.unfinished
     }
 
     /// Copies the decisions at `range` for a [provisional response](super::start_provisional).
     /// Returns `None` if one of them was deferred, or if none has to wait.
     pub(crate) fn pending_decisions(&self, range: Range<usize>) -> Option<Vec<PendingDecision>> {
-        let deferred_before = |end| self.late.partition_point(|&index| index < end);
+        let deferred_before = |end| self.unfinished.partition_point(|&index| index < end);
         let is_decided = deferred_before(range.start) == deferred_before(range.end);
         let decisions = &self.decisions[range];
         (is_decided && has_barrier(decisions)).then(|| decisions.to_vec())
@@ -140,7 +140,7 @@ impl CheckBatch {
         timeout: Duration,
     ) -> Vec<CheckResult> {
         let barriers = PendingDecision::barriers(&self.decisions);
-        let local_checks = self.decisions.len() - self.late.len();
+        let local_checks = self.decisions.len() - self.unfinished.len();
         let durable = dispatcher.wait_durable(&barriers, local_checks, timeout);
 
         if self.tasks.is_empty() {
@@ -156,7 +156,7 @@ impl CheckBatch {
     }
 
     /// Waits only for the local commit, so that a QUIC stream can go on reading. The other results
-    /// are *late*, and come from tasks: deferred checks, and grants that wait for an fsync or for
+    /// are *unfinished*, and come from tasks: deferred checks, and grants that wait for an fsync or for
     /// replicas.
     ///
     /// `deadline` tells when the grant at an index is replaced if it is still not durable.
@@ -166,7 +166,7 @@ impl CheckBatch {
         deadline: impl Fn(usize) -> MonoTime,
     ) -> PartialResults {
         let needs_fsync = |barrier: &CommitBarrier| barrier.durability == Durability::Fsync;
-        self.make_late(dispatcher, needs_fsync, &deadline);
+        self.finish_in_task(dispatcher, needs_fsync, &deadline);
 
         let grants = dispatcher.backend().grants();
         if has_barrier(&self.decisions) {
@@ -175,13 +175,13 @@ impl CheckBatch {
             for decision in &mut self.decisions {
                 decision.try_release(grants, false);
             }
-            self.make_late(dispatcher, |_| true, &deadline);
+            self.finish_in_task(dispatcher, |_| true, &deadline);
         }
 
         // Each barrier has now been reached, or has moved to a task together with its grant.
         PartialResults {
             results: PendingDecision::release_all(self.decisions, grants),
-            late: self.late,
+            unfinished: self.unfinished,
             tasks: self.tasks,
         }
     }
@@ -207,26 +207,26 @@ impl CheckBatch {
     }
 
     /// Moves the grants whose barrier `is_slow` to a task.
-    fn make_late(
+    fn finish_in_task(
         &mut self,
         dispatcher: &Dispatcher,
         is_slow: impl Fn(&CommitBarrier) -> bool,
         deadline: impl Fn(usize) -> MonoTime,
     ) {
-        let mut grants = LateGrants::default();
+        let mut grants = UnfinishedGrants::default();
         for (index, decision) in self.decisions.iter_mut().enumerate() {
             if decision.barrier().is_some_and(&is_slow) {
-                self.late.push(index);
+                self.unfinished.push(index);
                 let pending = mem::replace(decision, PendingDecision::PLACEHOLDER);
                 grants.push(index, pending, deadline(index));
             }
         }
         if !grants.decisions.is_empty() {
-            self.late.sort_unstable();
+            self.unfinished.sort_unstable();
             self.tasks.push(release_grants(
                 dispatcher.clone(),
                 grants,
-                LATE_GRANT_BACKOFF,
+                GRANT_POLL_BACKOFF,
             ));
         }
     }
@@ -253,11 +253,14 @@ fn decide_except(
 
     let admitted: Vec<_> = indices.iter().map(|&it| checks[it].clone()).collect();
     let mut decided = Vec::with_capacity(admitted.len());
-    let late = backend.decide_locally(&admitted, mode, &mut decided);
+    let unfinished = backend.decide_locally(&admitted, mode, &mut decided);
     for (&index, decision) in indices.iter().zip(decided) {
         decisions[index] = decision;
     }
-    late.into_iter().map(|position| indices[position]).collect()
+    unfinished
+        .into_iter()
+        .map(|position| indices[position])
+        .collect()
 }
 
 fn has_barrier(decisions: &[PendingDecision]) -> bool {
@@ -270,7 +273,7 @@ fn defer(
     dispatcher: &Dispatcher,
     checks: &[DeferredCheck<'_>],
     indices: Vec<usize>,
-) -> Vec<LateTask> {
+) -> Vec<ResultTask> {
     // These do nothing until they are polled.
     let tasks = dispatcher.backend().defer(checks, dispatcher.hop());
     let entries: Vec<_> = std::iter::zip(indices, checks)
@@ -332,8 +335,8 @@ impl Deferral {
     }
 
     /// Makes the backend's `tasks` report batch indices, and release their share of the permit.
-    fn track(self: &Arc<Self>, tasks: Vec<BoxedTask<DeferredResults>>) -> Vec<LateTask> {
-        let track_one = |task: BoxedTask<DeferredResults>| -> LateTask {
+    fn track(self: &Arc<Self>, tasks: Vec<BoxedTask<DeferredResults>>) -> Vec<ResultTask> {
+        let track_one = |task: BoxedTask<DeferredResults>| -> ResultTask {
             let deferral = Arc::clone(self);
             Box::pin(async move {
                 let done = task.await;
@@ -351,13 +354,13 @@ impl Deferral {
 
 /// Local decisions that wait for an fsync or for replicas.
 #[derive(Default)]
-struct LateGrants {
+struct UnfinishedGrants {
     decisions: Vec<PendingDecision>,
     /// For each decision, its index in the batch and its deadline.
     checks: Vec<(usize, MonoTime)>,
 }
 
-impl LateGrants {
+impl UnfinishedGrants {
     fn push(&mut self, index: usize, pending: PendingDecision, deadline: MonoTime) {
         self.decisions.push(pending);
         self.checks.push((index, deadline));
@@ -368,9 +371,9 @@ impl LateGrants {
 /// it yields those that are durable or out of time, and the others wait again, for longer.
 fn release_grants(
     dispatcher: Dispatcher,
-    mut grants: LateGrants,
+    mut grants: UnfinishedGrants,
     mut intervals: Backoff,
-) -> LateTask {
+) -> ResultTask {
     let now = dispatcher.now();
     let times_left = grants
         .checks
@@ -379,7 +382,7 @@ fn release_grants(
     // A lone grant holds up no other, so it is examined only to notice a storage failure. A timer
     // of a few milliseconds would wake tokio's driver, which costs a system call.
     let longest_interval = if grants.checks.len() == 1 {
-        MAX_LATE_GRANT_INTERVAL
+        MAX_GRANT_POLL_INTERVAL
     } else {
         intervals.next_delay()
     };
@@ -393,7 +396,7 @@ fn release_grants(
 
         let now = dispatcher.now();
         let mut results = Vec::new();
-        let mut waiting = LateGrants::default();
+        let mut waiting = UnfinishedGrants::default();
         for (mut pending, (index, deadline)) in grants.decisions.into_iter().zip(grants.checks) {
             if pending.try_release(tracker, deadline <= now) {
                 results.push((index, pending.release(tracker)));

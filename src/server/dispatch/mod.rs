@@ -52,7 +52,7 @@ use tokio::task::yield_now;
 use self::activity::{ActivityRecorder, CallerOutcome, CheckPolicies, Frontend};
 use self::backend::{Backend, MetricsSource};
 pub(crate) use self::checks::{
-    CheckBatch, CheckTerms, LateTask, MAX_WAIT_FOR_BATCH, PartialResults,
+    CheckBatch, CheckTerms, MAX_WAIT_FOR_BATCH, PartialResults, ResultTask,
 };
 pub(crate) use self::command::{contain_command, start_command};
 pub(crate) use self::provisional::start_provisional;
@@ -188,7 +188,7 @@ impl Dispatcher {
         self.inner.shedding.is_hot(check)
     }
 
-    /// Whether the node's load explains why a request is late.
+    /// Whether the node's load explains why a request takes so long.
     pub(crate) fn is_busy(&self) -> bool {
         self.backend().grants().is_busy()
     }

@@ -284,23 +284,24 @@ impl RequestBatch<'_> {
         self.arrived.plus(Duration::from_millis(self.queued_ms))
     }
 
-    /// Answers the requests that have no late result, and moves the others to `pending`.
+    /// Answers the requests that have no unfinished result, and moves the others to `pending`.
     fn respond(&mut self, mut group: Group<'_>, partial: PartialResults) {
         let dispatcher = self.dispatcher;
         let results_of = |request: &AdmittedRequest| &partial.results[request.range.clone()];
 
-        if !partial.late.is_empty() {
+        if !partial.unfinished.is_empty() {
             let batch_key = self.pending.push_batch(partial.tasks);
-            let late_in = |request: &AdmittedRequest| indices_within(&partial.late, &request.range);
-            let has_late = |request: &mut AdmittedRequest| !late_in(request).is_empty();
-            for mut request in group.requests.extract_if(.., has_late) {
+            let unfinished_in =
+                |request: &AdmittedRequest| indices_within(&partial.unfinished, &request.range);
+            let is_unfinished = |request: &mut AdmittedRequest| !unfinished_in(request).is_empty();
+            for mut request in group.requests.extract_if(.., is_unfinished) {
                 let first = request.range.start;
                 let pending = PendingRequest::new(
                     request.id,
                     self.arrived,
                     mem::take(&mut request.policies),
                     results_of(&request).to_vec(),
-                    late_in(&request).iter().map(|index| index - first),
+                    unfinished_in(&request).iter().map(|index| index - first),
                 );
                 self.pending.push_checks(batch_key, first, pending);
 
@@ -368,7 +369,7 @@ impl Group<'_> {
         let finish = pin!(batch?.finish_early(dispatcher, deadline));
         let failed = |_| PartialResults {
             results: vec![Err(WireError::Internal); self.checks.len()],
-            late: Vec::new(),
+            unfinished: Vec::new(),
             tasks: Vec::new(),
         };
         Some(Contained::new(finish).await.unwrap_or_else(failed))

@@ -25,7 +25,7 @@ use super::framing::{ResponseEncoder, encode_error};
 use super::long_requests::LongRequests;
 use crate::admission::Permit;
 use crate::dispatch::activity::{CallerOutcome, CheckPolicies};
-use crate::dispatch::{Dispatcher, LateTask, MAX_WAIT_FOR_BATCH, contain_command, poll_once};
+use crate::dispatch::{Dispatcher, MAX_WAIT_FOR_BATCH, ResultTask, contain_command, poll_once};
 
 /// Long polls per stream. Clients use one, and each can produce a large response at any time.
 const MAX_LONG_POLLS: usize = 2;
@@ -46,20 +46,20 @@ pub(super) struct PendingResponses {
     partly_ready: Vec<CheckKey>,
 }
 
-/// Numbers the batches of a stream that have late results.
+/// Numbers the batches of a stream that have unfinished results.
 type BatchKey = u64;
 
 /// A batch, and the index of a check in it.
 type CheckKey = (BatchKey, usize);
 
-/// A request with checks, some of whose results are late.
+/// A request with checks, some of whose results are unfinished.
 pub(super) struct PendingRequest {
     id: u64,
     arrived: MonoTime,
     policies: CheckPolicies,
-    /// A late result is `Unavailable` until it arrives.
+    /// An unfinished result is `Unavailable` until it arrives.
     results: Vec<CheckResult>,
-    /// The number of late results that have not arrived.
+    /// The number of unfinished results that have not arrived.
     outstanding: usize,
     /// The indices of the other results, unless they were sent early.
     unsent: Vec<usize>,
@@ -67,18 +67,18 @@ pub(super) struct PendingRequest {
 }
 
 impl PendingRequest {
-    /// `late` has the ascending indices of the `results` that are placeholders.
+    /// `unfinished` has the ascending indices of the `results` that are placeholders.
     pub(super) fn new(
         id: u64,
         arrived: MonoTime,
         policies: CheckPolicies,
         results: Vec<CheckResult>,
-        late: impl Iterator<Item = usize>,
+        unfinished: impl Iterator<Item = usize>,
     ) -> Self {
-        let mut late = late.peekable();
+        let mut unfinished = unfinished.peekable();
         let mut unsent = Vec::new();
         for index in 0..results.len() {
-            if late.next_if_eq(&index).is_none() {
+            if unfinished.next_if_eq(&index).is_none() {
                 unsent.push(index);
             }
         }
@@ -106,8 +106,8 @@ impl PendingRequest {
 /// An event from [`PendingResponses::next`], which must be passed straight to
 /// [`PendingResponses::complete`].
 pub(super) enum Completion {
-    LateResults(BatchKey, DeferredResults),
-    /// A task of this batch has panicked, so some of its late results will never come.
+    Results(BatchKey, DeferredResults),
+    /// A task of this batch has panicked, so some of its unfinished results will never come.
     BatchFailed(BatchKey),
     Command(Response),
     LongRequest(Response),
@@ -146,9 +146,9 @@ impl PendingResponses {
         self.tasks.is_empty()
     }
 
-    /// Adds the tasks that yield the late results of a batch. The requests that wait for them must
+    /// Adds the tasks that yield the unfinished results of a batch. The requests that wait for them must
     /// be [added](Self::push_checks) next.
-    pub(super) fn push_batch(&mut self, tasks: Vec<LateTask>) -> BatchKey {
+    pub(super) fn push_batch(&mut self, tasks: Vec<ResultTask>) -> BatchKey {
         let batch = self.next_batch;
         self.next_batch += 1;
         self.push_tasks(batch, tasks);
@@ -217,7 +217,7 @@ impl PendingResponses {
     /// Appends the responses that `completion` has made ready.
     pub(super) fn complete(&mut self, completion: Completion, output: &mut Vec<u8>) {
         match completion {
-            Completion::LateResults(batch, done) => {
+            Completion::Results(batch, done) => {
                 self.push_tasks(batch, done.remaining);
                 for (index, result) in done.results {
                     self.finish_check((batch, index), result, output);
@@ -293,17 +293,17 @@ impl PendingResponses {
         }
     }
 
-    fn push_tasks(&self, batch: BatchKey, tasks: Vec<LateTask>) {
+    fn push_tasks(&self, batch: BatchKey, tasks: Vec<ResultTask>) {
         for task in tasks {
             let completion = Contained::new(task).map(move |done| match done {
-                Ok(done) => Completion::LateResults(batch, done),
+                Ok(done) => Completion::Results(batch, done),
                 Err(Panicked) => Completion::BatchFailed(batch),
             });
             self.tasks.push(Box::pin(completion));
         }
     }
 
-    /// Stores a late result, and responds if it was its request's last.
+    /// Stores an unfinished result, and responds if it was its request's last.
     fn finish_check(&mut self, check: CheckKey, result: CheckResult, output: &mut Vec<u8>) {
         // The check belongs to the last request that starts at or before it.
         let (batch, index_in_batch) = check;
@@ -325,7 +325,7 @@ impl PendingResponses {
         }
     }
 
-    /// Fails the requests of `batch` that are still waiting for a late result.
+    /// Fails the requests of `batch` that are still waiting for an unfinished result.
     fn fail_batch(&mut self, batch: BatchKey, output: &mut Vec<u8>) {
         let keys = (batch, 0)..(batch + 1, 0);
         let waiting: Vec<_> = self.requests.range(keys).map(|(&key, _)| key).collect();
