@@ -108,7 +108,7 @@
 //! | `src/cluster/consensus` | A slot has one owner at a time, and a new owner starts from every commit that a quorum has. |
 //! | `src/cluster/controller`, `src/engine/slots.rs` | What consensus decides about a slot is stored before it takes effect. |
 //! | `src/cluster/transfer` | A copy of a slot is complete before it is used. |
-//! | `src/cluster/peer/admission.rs` | A node whose data directory was restored from an older copy cannot rejoin. |
+//! | `src/cluster/peer/verifier.rs` | A node whose data directory was restored from an older copy cannot rejoin. |
 //! | `src/cluster/catalog` | No acknowledged change of the policies is lost. |
 //! | `src/server/admission` | A flood does not look like an outage, and a key that floods gets no error that fails open. |
 //! | `src/core/api/atomic_check` | A call with several keys refunds only its own grants, and each of them once. |

@@ -87,9 +87,7 @@ impl Coordinator {
     /// Starts to contact peers and to run consensus, and then signals `started`.
     pub(super) async fn start(&mut self, seeds: Vec<Address>, started: oneshot::Sender<()>) {
         let fellow_replicas = quorums::fellow_replicas(self.consensus(), &self.members);
-        self.network()
-            .admission()
-            .require_checks_by(fellow_replicas);
+        self.network().verifier().require_checks_by(fellow_replicas);
         self.refresh_welcome();
         self.driver.network_mut().set_seeds(seeds);
         self.handle
@@ -145,7 +143,7 @@ impl Coordinator {
 
     /// The generations that this node knows.
     pub(super) fn generations(&self) -> MutexGuard<'_, Generations> {
-        self.network().admission().generations().lock()
+        self.network().verifier().generations().lock()
     }
 
     /// For the inputs that concern only consensus.
@@ -235,7 +233,7 @@ impl Coordinator {
                 self.consensus(),
                 self.driver.transfers().bytes_received(),
             ),
-            rejected_messages: self.network().admission().counters().total(),
+            rejected_messages: self.network().verifier().counters().total(),
             freezes: self.driver.downtime().freeze_stats(),
             removal_reason: self.removal_reason.clone(),
             replacement_obstacle: replacement_obstacle.map(str::to_owned),
@@ -256,7 +254,7 @@ impl Coordinator {
     /// Updates what a connecting node is told about setting its data directory aside.
     pub(super) fn refresh_welcome(&mut self) {
         self.advice = quorums::data_dir_advice(self.consensus(), &self.members);
-        self.network().admission().set_advice(self.advice);
+        self.network().verifier().set_advice(self.advice);
     }
 
     /// Whether connecting nodes are still told that some slot has only one replica, although none
@@ -520,7 +518,7 @@ impl Coordinator {
             .collect();
         self.handle.forwarder.set_nodes(&routes);
         self.driver.network_mut().set_targets(addresses);
-        self.network().admission().set_roster(roster.clone());
+        self.network().verifier().set_roster(roster.clone());
 
         self.handle.catalog.set_members(self.members.others());
         self.update_placement().await;

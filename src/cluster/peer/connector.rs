@@ -56,7 +56,7 @@ impl Connector {
         datagrams: mpsc::Sender<Datagram>,
     ) -> Self {
         let shared = Arc::new(ConnectorTask {
-            id: dialer.admission().next_id(),
+            id: dialer.verifier().next_id(),
             dialer,
             node,
             address,
@@ -110,7 +110,7 @@ impl ConnectorTask {
     }
 
     fn dials_control(&self) -> bool {
-        self.dialer.admission().local().identity.node < self.node
+        self.dialer.verifier().local().identity.node < self.node
     }
 
     async fn dial(&self) -> Option<Link> {
@@ -130,10 +130,10 @@ impl ConnectorTask {
 
     /// Completes the handshake, and serves the control connection until it closes.
     async fn serve(&self, dialled: Link) {
-        let admission = self.dialer.admission();
-        let _guard = admission.track_connection(&dialled);
+        let verifier = self.dialer.verifier();
+        let _guard = verifier.track_connection(&dialled);
         // Promises, acceptances and replication all need a control connection first.
-        admission.wait_until_checked(self.node).await;
+        verifier.wait_until_checked(self.node).await;
         let Some(mut link) = self.establish(dialled).await else {
             return;
         };
@@ -154,12 +154,12 @@ impl ConnectorTask {
     async fn establish(&self, mut dialled: Link) -> Option<Link> {
         if self.dials_control() {
             dialled.confirm().await;
-            let admission = self.dialer.admission();
+            let verifier = self.dialer.verifier();
             let connection = dialled.connection.clone();
             let is_confirmed = tokio::select! {
                 biased;
-                result = admission.await_confirmation(&mut dialled) => result.is_ok(),
-                () = wait_until_broken(&connection, &admission.local().lateness) => false,
+                result = verifier.await_confirmation(&mut dialled) => result.is_ok(),
+                () = wait_until_broken(&connection, &verifier.local().lateness) => false,
                 never = keep_eliciting_acks(&connection) => match never {},
             };
             return is_confirmed.then_some(dialled);
@@ -184,14 +184,14 @@ impl ConnectorTask {
 
     /// Carries traffic in both directions. Returns the code with which to close the connection.
     async fn exchange(&self, link: &mut Link, frames: mpsc::Receiver<Vec<u8>>) -> CloseCode {
-        let lateness = &self.dialer.admission().local().lateness;
+        let lateness = &self.dialer.verifier().local().lateness;
         let read_frames = async {
             loop {
                 match read_frame(&mut link.stream, &mut link.buffer).await {
                     Ok(frame) => self.report(ConnectorEvent::Frame(frame)).await,
                     Err(ReadFrameError::Closed) => return CloseCode::Done,
                     Err(ReadFrameError::Malformed) => {
-                        let counters = self.dialer.admission().counters();
+                        let counters = self.dialer.verifier().counters();
                         return counters.malformed(&link.peer, "undecodable control frame");
                     }
                 }

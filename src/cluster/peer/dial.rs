@@ -22,8 +22,8 @@ use ratelimit_transport::{CloseCode, TransportError, tls_alert};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::admission::PeerAdmission;
 use super::link::{Link, close, read_frame, write_frame};
+use super::verifier::PeerVerifier;
 use crate::gossip::identity::{Address, MemberId};
 
 /// Timeout per socket address. Allows for three consecutive lost packets on a slow path.
@@ -259,29 +259,29 @@ where
 /// runtime on which it is first used.
 #[derive(Debug)]
 pub(crate) struct PeerDialer {
-    admission: Arc<PeerAdmission>,
+    verifier: Arc<PeerVerifier>,
     handshaker: Handshaker,
     revocations: Revocations,
 }
 
 impl PeerDialer {
     pub(super) fn new(
-        admission: Arc<PeerAdmission>,
+        verifier: Arc<PeerVerifier>,
         credentials: &Credentials,
     ) -> Result<Self, CertError> {
         let handshaker = Handshaker {
-            source_ip: admission.local().source_ip,
-            ..Handshaker::new(credentials, admission.local().udp)?
+            source_ip: verifier.local().source_ip,
+            ..Handshaker::new(credentials, verifier.local().udp)?
         };
         Ok(Self {
-            admission,
+            verifier,
             handshaker,
             revocations: revocations_of(credentials).clone(),
         })
     }
 
-    pub(super) const fn admission(&self) -> &Arc<PeerAdmission> {
-        &self.admission
+    pub(super) const fn verifier(&self) -> &Arc<PeerVerifier> {
+        &self.verifier
     }
 
     /// Opens a replication link to `peer`.
@@ -332,13 +332,13 @@ impl PeerDialer {
         to: SocketAddr,
         kind: ConnectionKind,
     ) -> Result<Link, PeerDialError> {
-        let admission = &self.admission;
-        let hello = admission.local().hello(kind);
+        let verifier = &self.verifier;
+        let hello = verifier.local().hello(kind);
         let handshake = self.handshaker.connect(address, to, &hello).await?;
         let certificate = certificate_name(&handshake.connection);
-        match admission.verify_welcome(&handshake.welcome, certificate) {
+        match verifier.verify_welcome(&handshake.welcome, certificate) {
             Ok(peer) => Ok(Link {
-                id: admission.next_id(),
+                id: verifier.next_id(),
                 peer,
                 watch: Some(self.revocations.watch(&handshake.connection)),
                 connection: handshake.connection,
@@ -347,7 +347,7 @@ impl PeerDialer {
                 buffer: handshake.buffer,
             }),
             Err(reason) => {
-                admission.record_rejection(&to, &reason);
+                verifier.record_rejection(&to, &reason);
                 close(&handshake.connection, CloseCode::NotAdmitted);
                 let address = address.clone();
                 Err(PeerDialError::PeerRejected { address, reason })

@@ -15,7 +15,6 @@ use ratelimit_transport::tls::certificate_name;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::admission::PeerAdmission;
 use super::event::{ConnectionEvent, PeerEvent};
 use super::link::{Link, LinkHandler, ReadFrameError, read_frame, write_frame};
 use super::peer_acceptor::{
@@ -23,6 +22,7 @@ use super::peer_acceptor::{
 };
 use super::rejections::LogTopic;
 use super::snapshot::ChunkWriter;
+use super::verifier::PeerVerifier;
 
 /// Timeout for a connection's hello, and for a snapshot stream's request.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ const REJECTION_LINGER: Duration = Duration::from_secs(2);
 /// Each connection is one future on the runtime of the worker that accepted it.
 #[derive(Debug)]
 pub struct PeerListener {
-    admission: Arc<PeerAdmission>,
+    verifier: Arc<PeerVerifier>,
     events: mpsc::Sender<ConnectionEvent>,
     /// Links are closed until [`PeerListener::set_replication_handler`] is called.
     links: OnceLock<Arc<dyn LinkHandler>>,
@@ -52,17 +52,17 @@ impl PeerAcceptor for PeerListener {
             HandshakeProblem::UnknownProtocol => LogTopic::Version,
             _ => LogTopic::Handshake,
         };
-        self.admission.counters().increment(topic);
+        self.verifier.counters().increment(topic);
     }
 }
 
 impl PeerListener {
     pub(super) const fn new(
-        admission: Arc<PeerAdmission>,
+        verifier: Arc<PeerVerifier>,
         events: mpsc::Sender<ConnectionEvent>,
     ) -> Self {
         Self {
-            admission,
+            verifier,
             events,
             links: OnceLock::new(),
         }
@@ -88,10 +88,10 @@ impl PeerListener {
                     stream: (link.send, link.stream, link.buffer),
                 });
             }
-            ConnectionKind::Control if link.peer.node < self.admission.local().identity.node => {
+            ConnectionKind::Control if link.peer.node < self.verifier.local().identity.node => {
                 // The peer's connector takes over, but the server must keep the connection open.
                 use_peer_send_window(connection);
-                let _guard = self.admission.track_connection(&link);
+                let _guard = self.verifier.track_connection(&link);
                 let peer = link.peer.clone();
                 let inbound = Some(link);
                 self.forward(ConnectionEvent::Contact { peer, inbound })
@@ -101,10 +101,10 @@ impl PeerListener {
             }
             ConnectionKind::Control => {
                 let reason = "only the node with the lower id dials a control connection";
-                Some(self.admission.counters().malformed(&link.peer, reason))
+                Some(self.verifier.counters().malformed(&link.peer, reason))
             }
             ConnectionKind::Probe => {
-                let _guard = self.admission.track_connection(&link);
+                let _guard = self.verifier.track_connection(&link);
                 let peer = link.peer.clone();
                 let inbound = None;
                 self.forward(ConnectionEvent::Contact { peer, inbound })
@@ -136,8 +136,8 @@ impl PeerListener {
         let mut is_self_dial = false;
         let admitted = match read_frame::<PeerHello>(&mut stream, &mut buffer).await {
             Ok(hello) => {
-                is_self_dial = self.admission.is_self_dial(&hello);
-                let admitted = self.admission.admit(&hello, certificate_name(connection));
+                is_self_dial = self.verifier.is_self_dial(&hello);
+                let admitted = self.verifier.admit(&hello, certificate_name(connection));
                 admitted.map(|(peer, version)| (peer, hello.kind, version))
             }
             Err(ReadFrameError::Malformed) => Err(HelloRejection::Malformed {
@@ -153,10 +153,10 @@ impl PeerListener {
                 Err(CloseCode::ShuttingDown)
             }
             Ok((peer, kind, version)) => {
-                let welcome = self.admission.welcome(version, kind, &peer.address);
+                let welcome = self.verifier.welcome(version, kind, &peer.address);
                 write_frame(&mut send, &PeerHelloResponse::Ok(welcome)).await;
                 let mut link = Link {
-                    id: self.admission.next_id(),
+                    id: self.verifier.next_id(),
                     peer,
                     connection: connection.clone(),
                     send,
@@ -165,13 +165,13 @@ impl PeerListener {
                     watch: None,
                 };
                 if kind.replaces_previous() {
-                    self.admission.await_confirmation(&mut link).await?;
+                    self.verifier.await_confirmation(&mut link).await?;
                 }
                 Ok((link, kind))
             }
             Err(rejection) => {
                 if !is_self_dial {
-                    self.admission
+                    self.verifier
                         .record_rejection(&connection.remote_address(), &rejection);
                 }
                 write_frame(&mut send, &PeerHelloResponse::Err(rejection)).await;
@@ -196,7 +196,7 @@ impl PeerListener {
             let mut buffer = FrameBuffer::with_max(MAX_SNAPSHOT_FRAME_BYTES);
             let request = read_frame::<SnapshotRequest>(&mut stream, &mut buffer);
             let Ok(Ok(request)) = timeout(HELLO_TIMEOUT, request).await else {
-                let counters = self.admission.counters();
+                let counters = self.verifier.counters();
                 return Some(counters.malformed(&link.peer, "undecodable snapshot request"));
             };
             let event = PeerEvent::SnapshotRequested {

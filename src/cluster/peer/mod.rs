@@ -22,7 +22,6 @@
 //! its certificate name, its highest boot counter and the address of that incarnation. An unknown
 //! id is a new node, whatever its certificate: removing a node bans its id, not its certificate.
 
-mod admission;
 mod connector;
 mod dial;
 mod dial_failures;
@@ -40,6 +39,7 @@ mod rejections;
 mod snapshot;
 #[cfg(test)]
 pub(crate) mod tests;
+mod verifier;
 mod watchdog;
 
 pub(crate) use dial::{PeerDialer, keep_connected};

@@ -16,7 +16,6 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use super::admission::PeerAdmission;
 use super::connector::Connector;
 use super::dial::{PeerDialError, PeerDialer};
 use super::dial_failures::DialFailures;
@@ -28,6 +27,7 @@ use super::listener::PeerListener;
 use super::local::LocalPeer;
 use super::rejections::LogTopic;
 use super::snapshot::SnapshotClient;
+use super::verifier::PeerVerifier;
 use super::watchdog::elicit_ack;
 use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::{MAX_NODES, Roster};
@@ -44,7 +44,7 @@ const ALL_MOVED_HINT: &str =
 /// The controller's end of all control connections. It must be used on a single tokio runtime.
 #[derive(Debug)]
 pub(crate) struct PeerNetwork {
-    admission: Arc<PeerAdmission>,
+    verifier: Arc<PeerVerifier>,
     listener: Arc<PeerListener>,
     dialer: Arc<PeerDialer>,
     /// The address being dialled for each peer. Shared with [`SnapshotClient`]s.
@@ -85,13 +85,13 @@ impl PeerNetwork {
         roster: Roster,
         credentials: &Credentials,
     ) -> Result<Self, CertError> {
-        let admission = PeerAdmission::new(local, roster);
+        let verifier = PeerVerifier::new(local, roster);
         let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let (datagrams_tx, datagrams_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
-        let dialer = PeerDialer::new(Arc::clone(&admission), credentials)?;
-        let listener = PeerListener::new(Arc::clone(&admission), events_tx.clone());
+        let dialer = PeerDialer::new(Arc::clone(&verifier), credentials)?;
+        let listener = PeerListener::new(Arc::clone(&verifier), events_tx.clone());
         Ok(Self {
-            admission,
+            verifier,
             listener: Arc::new(listener),
             dialer: Arc::new(dialer),
             addresses: Arc::default(),
@@ -107,8 +107,8 @@ impl PeerNetwork {
     }
 
     /// What new connections are checked against, and told.
-    pub(crate) fn admission(&self) -> &PeerAdmission {
-        &self.admission
+    pub(crate) fn verifier(&self) -> &PeerVerifier {
+        &self.verifier
     }
 
     /// The listener to which the QUIC server hands inbound peer connections.
@@ -126,7 +126,7 @@ impl PeerNetwork {
     /// # Errors
     /// Fails if the credentials are unusable.
     pub(crate) fn new_dialer(&self, credentials: &Credentials) -> Result<PeerDialer, CertError> {
-        PeerDialer::new(Arc::clone(&self.admission), credentials)
+        PeerDialer::new(Arc::clone(&self.verifier), credentials)
     }
 
     /// Creates a snapshot client for tasks on this runtime.
@@ -136,7 +136,7 @@ impl PeerNetwork {
 
     /// Counts and logs a protocol violation. The log is throttled.
     pub(crate) fn report_violation(&self, peer: NodeId, reason: &str) {
-        let counters = self.admission.counters();
+        let counters = self.verifier.counters();
         counters.record(LogTopic::ProtocolViolation, &peer, reason);
     }
 
@@ -150,7 +150,7 @@ impl PeerNetwork {
         if self.events_tx.is_closed() {
             return;
         }
-        let local = &self.admission.local().identity;
+        let local = &self.verifier.local().identity;
         let is_other =
             |(node, address): &(NodeId, Address)| *node != local.node && *address != local.address;
         let targets: BTreeMap<_, _> = targets

@@ -175,7 +175,7 @@ impl SnapshotClient {
 
     /// The ids and addresses of the members, and of the nodes that are about to become members.
     pub(crate) fn known_nodes(&self) -> Vec<(NodeId, String)> {
-        self.dialer.admission().known_nodes()
+        self.dialer.verifier().known_nodes()
     }
 
     /// Dials `from` and sends a request. Must be awaited on the runtime of the

@@ -141,7 +141,7 @@ impl Controller {
 
         let network = PeerNetwork::new(local.clone(), roster.clone(), credentials)?;
         network
-            .admission()
+            .verifier()
             .generations()
             .lock()
             .clone_from(&generations);
@@ -156,7 +156,7 @@ impl Controller {
         let context = StreamContext::new(
             engine,
             replicator,
-            Arc::clone(network.admission().counters()),
+            Arc::clone(network.verifier().counters()),
             vitals,
             Arc::clone(forwarder.stored()),
         );

@@ -83,9 +83,9 @@ async fn a_node_that_a_seed_rejects_is_removed_and_does_not_start_again() {
         let id = join_once(&authority, dir.path(), &mut seed).await;
         let mut roster = Roster::default();
         roster.merge(entry(id, boot_counter, status)).unwrap();
-        seed.with_network(|net| net.admission().set_roster(roster))
+        seed.with_network(|net| net.verifier().set_roster(roster))
             .await;
-        seed.with_network(|net| net.admission().set_advice(DataDirAdvice::Keep))
+        seed.with_network(|net| net.verifier().set_advice(DataDirAdvice::Keep))
             .await;
 
         let node = start(&authority, dir.path(), &address).await.unwrap();
@@ -119,7 +119,7 @@ async fn a_node_on_a_copied_data_directory_is_removed_once_it_reaches_the_origin
     assert!(reason.contains(expected), "{reason}");
     stop(copy).await;
     let mut seed = start_in(1);
-    seed.with_network(|net| net.admission().set_advice(DataDirAdvice::Keep))
+    seed.with_network(|net| net.verifier().set_advice(DataDirAdvice::Keep))
         .await;
     let again = start(&authority, dir.path(), &seed.address).await;
     assert!(matches!(again, Err(StartError::Stale { .. })), "{again:?}");
@@ -141,7 +141,7 @@ async fn a_removed_node_disconnects_from_peers_that_still_accept_it() {
         .merge(entry(id, 9, ReplicaEligibility::Eligible))
         .unwrap();
     three
-        .with_network(|net| net.admission().set_roster(roster))
+        .with_network(|net| net.verifier().set_roster(roster))
         .await;
 
     let node = start(&authority, dir.path(), &one.address).await.unwrap();

@@ -1,4 +1,4 @@
-//! Roster merging, encoding and admission.
+//! Roster merging, encoding and new members.
 
 use proptest::prelude::*;
 use ratelimit_core::protocol::member_status::{

@@ -1,10 +1,10 @@
 //! Tests with real QUIC connections on loopback.
 
-mod admission;
 mod connecting;
 mod joining;
 pub(crate) mod server;
 mod snapshots;
+mod verifier;
 
 use std::sync::Arc;
 
@@ -148,7 +148,7 @@ impl TestNode {
 
     /// The number of rejections under this topic.
     pub(super) async fn rejections(&mut self, topic: LogTopic) -> u64 {
-        self.with_network(move |net| net.admission().counters().count(topic))
+        self.with_network(move |net| net.verifier().counters().count(topic))
             .await
     }
 

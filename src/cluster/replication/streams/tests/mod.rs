@@ -118,7 +118,7 @@ impl TestNode {
             handle: Handle::current(),
             dialer: Arc::new(network.new_dialer(&credentials).unwrap()),
         };
-        let rejections = Arc::clone(network.admission().counters());
+        let rejections = Arc::clone(network.verifier().counters());
         let context = StreamContext::new(
             &engine,
             &replicator(&engine),
@@ -191,7 +191,7 @@ impl TestNode {
 
     /// The number of peer messages that the node has rejected.
     async fn rejected_count(&self) -> u64 {
-        self.with_network(|network| network.admission().counters().total())
+        self.with_network(|network| network.verifier().counters().total())
             .await
     }
 

@@ -137,7 +137,7 @@ async fn invalid_hellos_are_rejected_with_a_reason_and_counted() {
         assert_eq!(one.rejections(topic).await, count, "{topic:?}");
     }
     assert_eq!(
-        one.with_network(|net| net.admission().counters().total())
+        one.with_network(|net| net.verifier().counters().total())
             .await,
         9
     );
@@ -194,11 +194,11 @@ async fn a_copy_that_lacks_writes_is_removed_whatever_its_boot_counter_and_certi
         counter,
     };
     one.with_network(move |net| {
-        net.admission()
+        net.verifier()
             .generations()
             .lock()
             .merge(NodeId(1), at(0, 60));
-        net.admission()
+        net.verifier()
             .generations()
             .lock()
             .merge(NodeId(2), at(1, 60));

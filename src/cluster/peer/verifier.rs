@@ -33,7 +33,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The identity checks and counters that all peer connections of a node share.
 #[derive(Debug)]
-pub(crate) struct PeerAdmission {
+pub(crate) struct PeerVerifier {
     local: LocalPeer,
     counters: Arc<RejectionCounters>,
     roster: RwLock<Roster>,
@@ -59,13 +59,13 @@ struct SeenPeer {
 /// Counts a connection as open until it is dropped.
 #[derive(Debug)]
 pub(super) struct ConnectionGuard {
-    admission: Arc<PeerAdmission>,
+    verifier: Arc<PeerVerifier>,
     identity: MemberId,
 }
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        let mut seen = self.admission.seen.lock();
+        let mut seen = self.verifier.seen.lock();
         if let Some(seen_peer) = seen.get_mut(&self.identity.node)
             && seen_peer.identity == self.identity
         {
@@ -74,7 +74,7 @@ impl Drop for ConnectionGuard {
     }
 }
 
-impl PeerAdmission {
+impl PeerVerifier {
     pub(super) fn new(local: LocalPeer, roster: Roster) -> Arc<Self> {
         Arc::new(Self {
             local,
@@ -392,7 +392,7 @@ impl PeerAdmission {
         }
         drop(seen);
         ConnectionGuard {
-            admission: Arc::clone(self),
+            verifier: Arc::clone(self),
             identity: identity.clone(),
         }
     }
