@@ -74,7 +74,8 @@ static_resources:
                             num_retries: 2
                             # Envoy also uses max_interval as the timeout of each try.
                             retry_back_off: { base_interval: 0.01s, max_interval: 10s }
-                            host_selection_retry_max_attempts: 10
+                            # Envoy draws nodes at random until it finds one that it has not tried.
+                            host_selection_retry_max_attempts: 200
                             retry_host_predicate:
                               - name: envoy.retry_host_predicates.previous_hosts
                                 typed_config:
