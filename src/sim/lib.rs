@@ -14,6 +14,7 @@
 //! | [`world`] | the cluster: starts, stops and steps the machines |
 //! | [`workloads`] | clients and admins that act at random, and record a history |
 //! | [`nemesis`] | random faults and operator commands |
+//! | [`liveness`] | faults that never end, and operations while they last |
 //! | [`operator`] | repairs permanent faults by following the advice of `ratelimitctl status` |
 //! | [`scenarios`] | runs that each examine one feature, with checks of their own |
 //! | [`scripts`] | sequences of faults in a fixed order, some with an expected outcome |
@@ -25,6 +26,7 @@
 
 mod hardware;
 mod invariants;
+mod liveness;
 mod machine;
 mod nemesis;
 mod operator;

@@ -315,6 +315,16 @@ pub(crate) fn disturb(world: &mut World, faults: &[Fault]) {
     nemesis.repair_all();
 }
 
+/// Like [`disturb`], but the faults all end at once, and the cluster gets no time to recover. The
+/// caller must start the nodes that are still shutting down.
+pub(crate) fn disturb_until_now(world: &mut World, faults: &[Fault]) {
+    let mut nemesis = Nemesis::new(world, faults.to_vec());
+    nemesis.inject_faults();
+    for repair in std::mem::take(&mut nemesis.repairs).into_values().flatten() {
+        nemesis.repair(repair);
+    }
+}
+
 /// Whether `faults` can destroy all copies of something that a quorum has synced.
 fn may_lose_data(faults: &[Fault], replicas: u8) -> bool {
     let has = |fault| faults.contains(&fault);

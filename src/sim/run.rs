@@ -22,13 +22,15 @@ use crate::scripts::Script;
 use crate::scripts::leases::LeaseScript;
 use crate::scripts::limit_types::LimitScript;
 use crate::time::now;
-use crate::{machine, world};
+use crate::{liveness, machine, world};
 
 /// What happens in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Scenario {
     /// Random faults and operator commands
     Random,
+    /// Random faults, and then operations while one or two faults never end
+    Liveness,
     /// One of three nodes is killed
     Kill,
     /// One of three nodes is paused, as by SIGSTOP
@@ -174,7 +176,7 @@ impl Plan {
     /// `seed`, and must call this only once per process, on a new thread.
     pub fn run(&self, seed: u64) -> Outcome {
         let default_slots = match self.scenario {
-            Scenario::Random => 16,
+            Scenario::Random | Scenario::Liveness => 16,
             _ => SLOT_COUNT,
         };
         Slot::set_count(self.slots.unwrap_or(default_slots));
@@ -202,14 +204,16 @@ impl Plan {
             return flood::run(percent, &self.with);
         }
 
+        let nodes = self.nodes.unwrap_or(3 + (seed % 5) as u8);
+        let has_zones = self.zones.unwrap_or(seed / 5 % 2 == 1);
+        let failure = NodeFailure::ALL[(seed % 3) as usize];
         match self.scenario {
             Scenario::Random => {
-                let nodes = self.nodes.unwrap_or(3 + (seed % 5) as u8);
                 let default_replicas = if seed % 3 == 2 { 1 } else { 3 };
                 nemesis::run(
                     nodes,
                     self.replicas.unwrap_or(default_replicas),
-                    self.zones.unwrap_or(seed / 5 % 2 == 1),
+                    has_zones,
                     &self.faults,
                     Workloads {
                         limit_types: self.limit_types.unwrap_or(seed % 2 == 1),
@@ -218,6 +222,7 @@ impl Plan {
                     },
                 );
             }
+            Scenario::Liveness => liveness::run(nodes, has_zones),
             Scenario::Kill => availability::node_failure(NodeFailure::Killed),
             Scenario::Pause => availability::node_failure(NodeFailure::Paused),
             Scenario::SendOnly => availability::node_failure(NodeFailure::SendOnly),
@@ -253,9 +258,7 @@ impl Plan {
             Scenario::LossyCluster => availability::lossy_cluster(),
             Scenario::SlowDisks => availability::slow_disks(),
             Scenario::Zones => zones::one_round_trip(self.nodes.unwrap_or(3)),
-            Scenario::RelayFailure => {
-                availability::relay_failure(NodeFailure::ALL[(seed % 3) as usize]);
-            }
+            Scenario::RelayFailure => availability::relay_failure(failure),
             Scenario::BrokenRelayLink => availability::broken_relay_link(seed % 2 == 1),
             Scenario::RelayFallsBehind => zones::relay_falls_behind(),
             Scenario::LossyRelayLink => {

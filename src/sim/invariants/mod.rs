@@ -69,6 +69,8 @@
 //!   health; see [`crate::operator`].
 //! - **A2** That advice never is to remove a node that is running, except to end a contradiction
 //!   after a restore.
+//! - **V1**, **V2** While faults last, a healthy majority of a slot's replicas serves it, and no
+//!   operation takes that majority away; see [`crate::liveness`].
 //! - **Liveness** Once the faults have stopped, all slots reach their targets and all keys are
 //!   granted again.
 //!

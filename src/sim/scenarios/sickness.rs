@@ -29,7 +29,7 @@ const VICTIM: MachineId = 2;
 const SECOND_VICTIM: MachineId = 3;
 
 /// How often faults are applied, and the owners are looked at.
-const STEP: Millis = 10;
+pub(crate) const STEP: Millis = 10;
 
 /// For how long a sick node may disturb callers: at first, and after each return.
 const GRACE: Millis = 30 * SECOND;
@@ -79,7 +79,7 @@ pub(crate) enum Spread {
 
 /// What is wrong with a machine.
 #[derive(Debug, Clone, Copy)]
-enum Fault {
+pub(crate) enum Fault {
     /// The watermark is 1,024 MiB.
     FreeMib(u64),
     /// Clocks may differ by 210 ms.
@@ -92,7 +92,7 @@ enum Fault {
 }
 
 impl Fault {
-    fn new(sickness: Sickness, degree: Degree, spread: Spread) -> Self {
+    pub(crate) fn new(sickness: Sickness, degree: Degree, spread: Spread) -> Self {
         let loss = |sent| {
             // If both ends of a link lost a quarter of its packets, the link would lose 44 %, which
             // is more than the extreme degree.
@@ -117,7 +117,7 @@ impl Fault {
     }
 
     /// Gives machine `id` the fault for the next [`STEP`], or cures it.
-    fn apply(self, world: &mut World, id: MachineId, is_sick: bool) {
+    pub(crate) fn apply(self, world: &mut World, id: MachineId, is_sick: bool) {
         let machine = world.machine(id);
         match self {
             Self::FreeMib(mib) => {

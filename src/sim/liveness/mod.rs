@@ -1,0 +1,367 @@
+//! The liveness mode: some faults never end, and the cluster must serve in spite of them (G15).
+//!
+//! A run with random faults repairs all of them before it checks that the cluster serves, so it
+//! cannot tell whether the cluster needed the repairs. This mode follows TigerBeetle's ("Simulation
+//! Testing for Liveness", 2023):
+//!
+//! 1. Random faults strike, as in [`nemesis`].
+//! 2. They end, except that one node gets a [`LastingFault`] at the same moment.
+//! 3. A few random [`Event`]s follow: routine operations, and perhaps a second lasting fault.
+//! 4. All nodes return, and every slot must reach its targets.
+//!
+//! A node is *healthy* if it is running and has no lasting fault. A slot is *servable* if a majority
+//! of its replicas are healthy. That follows from the injected faults and the chosen configurations
+//! alone, whatever the nodes think of each other.
+//!
+//! - **V1** Within [`FAILOVER_BOUND`], or [`SICKNESS_BOUND`] while a node is sick, every servable
+//!   slot is served promptly through every healthy node.
+//! - **V2** A slot that is servable before an operation is so afterwards, if two healthy nodes remain.
+//!
+//! The manual's guarantees name what is left out:
+//!
+//! | left out | reason |
+//! |---|---|
+//! | power losses and damaged disks | A replica that may have lost data cannot stand in for one that is down. |
+//! | a second sick node | Only one node at a time hands off its slots for being slow. |
+//! | a lasting CPU quota | A node that spends its quota on checks is overloaded, and keeps its slots. |
+//! | a lasting cut between two healthy nodes | The replicas must reach each other. |
+
+mod callers;
+mod faults;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::seq::IteratorRandom;
+use rand::{random_bool, random_range};
+use ratelimit_core::types::{NodeId, Slot};
+
+use self::callers::{HOT_KEY, Probes, Traffic};
+use self::faults::LastingFault;
+use crate::hardware::network::{MachineId, machine_at};
+use crate::nemesis::{self, Fault};
+use crate::recorder::{count, has_violation, measurement, violation};
+use crate::scenarios::sickness::STEP;
+use crate::scenarios::{availability, zones};
+use crate::time::{Millis, SECOND, now};
+use crate::workloads::limit_types::choose;
+use crate::workloads::windows;
+use crate::world::World;
+
+/// How long callers may be disturbed by a node that is dead or cut off, or by an operation. The
+/// random faults may have left the nodes late, and their proposals backing off.
+const FAILOVER_BOUND: Millis = 15 * SECOND;
+
+/// The same while a node is sick. It takes ten seconds or more to tell that from bad luck.
+const SICKNESS_BOUND: Millis = 45 * SECOND;
+
+/// How long no probe may fail for the cluster to count as serving. It is longer than the period of
+/// any stutter.
+const QUIET_PERIOD: Millis = 5 * SECOND;
+
+const DRAIN_TIMEOUT: Millis = 60 * SECOND;
+
+const EXIT_TIMEOUT: Millis = DRAIN_TIMEOUT + 10 * SECOND;
+
+/// The faults of the first phase. None of them loses data.
+const PASSING_FAULTS: [Fault; 11] = [
+    Fault::Kill,
+    Fault::Pause,
+    Fault::CpuShortage,
+    Fault::Isolation,
+    Fault::SendOnly,
+    Fault::OneWayCut,
+    Fault::Partition,
+    Fault::LossyNetwork,
+    Fault::LossyNode,
+    Fault::Restart,
+    Fault::WeightChange,
+];
+
+/// What happens while a fault lasts.
+#[derive(Debug, Clone, Copy)]
+enum Event {
+    /// This many nodes with `leave_on_terminate` get SIGTERM, and stay away.
+    Leave(usize),
+    Join,
+    Restart,
+    SecondFault,
+}
+
+/// How the nodes are spread over zones.
+#[derive(Debug, Clone, Copy)]
+enum Layout {
+    NoZones,
+    EvenZones,
+    /// Machines 2 and 3 each have a zone to themselves, and all others share the third.
+    UnevenZones,
+}
+
+pub(crate) fn run(nodes: u8, has_zones: bool) {
+    let layout = if has_zones {
+        choose(&[Layout::EvenZones, Layout::UnevenZones, Layout::UnevenZones])
+    } else {
+        Layout::NoZones
+    };
+    let mut world = start(nodes, layout);
+    windows::start(&world);
+    // Only a running node can tell a key's slot, and the faults may leave none.
+    let probes = Probes::new(&world);
+    let hot_slot = world.slot_of(HOT_KEY);
+
+    let passing = PASSING_FAULTS.into_iter();
+    let passing = passing.choose_multiple(&mut rand::rng(), random_range(1..=4));
+    nemesis::disturb_until_now(&mut world, &passing);
+
+    let mut trial = Trial {
+        traffic: Traffic::start(&world, hot_slot),
+        probes,
+        faults: BTreeMap::new(),
+        departed: BTreeSet::new(),
+        story: Vec::new(),
+        world,
+    };
+    trial.record(format!("{nodes} nodes, {layout:?}, {:?}", trial.traffic));
+    trial.add_fault();
+    for _ in 0..random_range(1..=3) {
+        // Otherwise the event comes before the nodes have noticed the previous one.
+        if random_bool(0.7) {
+            trial.expect_service();
+        }
+        trial.perform(choose(&[
+            Event::Leave(1),
+            Event::Leave(1),
+            Event::Leave(2),
+            Event::Join,
+            Event::Restart,
+            Event::SecondFault,
+        ]));
+    }
+    trial.expect_service();
+    trial.expect_recovery();
+}
+
+fn start(nodes: u8, layout: Layout) -> World {
+    let repairs_soon = random_bool(0.25);
+    let policies = windows::policy_file() + availability::POLICIES;
+    let world = World::start(nodes, &policies, move |options| {
+        options.cluster.replicas = 3;
+        options.drain_timeout = Duration::from_millis(DRAIN_TIMEOUT);
+        if repairs_soon {
+            options.cluster.repair_after = Duration::from_secs(10);
+        }
+        match layout {
+            Layout::NoZones => {}
+            Layout::EvenZones => zones::assign_zone(options),
+            Layout::UnevenZones => {
+                let zone = match machine_at(options.listen) {
+                    2 => "b",
+                    3 => "c",
+                    _ => "a",
+                };
+                zone.clone_into(&mut options.cluster.zone);
+            }
+        }
+    });
+    world.history().record_replicas(3, false);
+    world.environment().max_disk_latency.set(2);
+    tracing::info!(nodes, ?layout, repairs_soon, "starting the workload");
+    world
+}
+
+/// A cluster with lasting faults.
+struct Trial {
+    world: World,
+    traffic: Traffic,
+    probes: Probes,
+    faults: BTreeMap<MachineId, LastingFault>,
+    /// The machines that have had the signal to leave.
+    departed: BTreeSet<MachineId>,
+    /// What has happened so far, for the report of a violation.
+    story: Vec<String>,
+}
+
+impl Trial {
+    fn record(&mut self, event: String) {
+        tracing::info!("liveness: {event}");
+        self.story.push(event);
+    }
+
+    fn fail(&self, invariant: &str, details: &str) {
+        let story = self.story.join("; ");
+        violation(invariant, format!("{details}, after: {story}"));
+    }
+
+    // The truth about the nodes.
+
+    /// The machines that have no lasting fault, and have not left. One may be restarting.
+    fn intact(&self) -> Vec<MachineId> {
+        let mut machines = self.world.machines();
+        machines.retain(|id| !self.faults.contains_key(id) && !self.departed.contains(id));
+        machines
+    }
+
+    fn healthy(&self) -> Vec<MachineId> {
+        let mut machines = self.intact();
+        machines.retain(|&id| self.world.node(id).is_some());
+        machines
+    }
+
+    fn has_sick_node(&self) -> bool {
+        self.faults.values().any(|fault| fault.is_sickness())
+    }
+
+    fn servable_slots(&self) -> BTreeSet<Slot> {
+        let healthy = self.healthy().into_iter();
+        let healthy: Vec<NodeId> = healthy.filter_map(|id| self.world.node_id(id)).collect();
+        let is_servable = |&slot: &Slot| {
+            let chosen = self.world.chosen(slot);
+            chosen.is_some_and(|it| it.replicas.has_quorum(|node| healthy.contains(&node)))
+        };
+        Slot::all().filter(is_servable).collect()
+    }
+
+    // Time.
+
+    /// Keeps up the faults for one [`STEP`]. Like a supervisor, starts the nodes that have exited.
+    fn step(&mut self) {
+        for id in self.world.machines() {
+            let fault = self.faults.get(&id).copied();
+            if !self.departed.contains(&id) && !matches!(fault, Some(LastingFault::Dead)) {
+                self.world.start_node(id);
+            }
+            if let Some(fault) = fault {
+                fault.apply(&mut self.world, id, true);
+            }
+        }
+        self.world.run_for(STEP);
+    }
+
+    /// Runs until no intact node is starting or stopping, and those that leave have exited.
+    fn finish_operations(&mut self) {
+        let deadline = now() + EXIT_TIMEOUT;
+        while !has_violation() {
+            let is_stopping = |&id: &MachineId| self.world.is_stopping(id);
+            let is_starting = |&id: &MachineId| self.world.node(id).is_none();
+            let mut leaving = self.departed.iter().copied();
+            let mut intact = self.intact().into_iter();
+            let busy = leaving
+                .find(is_stopping)
+                .or_else(|| intact.find(|id| is_stopping(id) || is_starting(id)));
+            let Some(busy) = busy else {
+                return;
+            };
+            if now() > deadline {
+                self.fail("liveness", &format!("node {busy} still starts or stops"));
+            }
+            self.step();
+        }
+    }
+
+    // Events.
+
+    /// A sickness prefers the busiest node, whose stalls are the easiest to mistake for load.
+    fn add_fault(&mut self) {
+        let intact = self.intact();
+        let fault = LastingFault::choose(!self.has_sick_node());
+        let busiest = self.traffic.busiest(&self.world);
+        let victim = busiest
+            .filter(|id| intact.contains(id) && fault.is_sickness() && random_bool(0.8))
+            .unwrap_or_else(|| choose(&intact));
+
+        count(&format!("lasting fault: {fault:?}"));
+        self.record(format!("node {victim} is {fault:?} from {} ms", now()));
+        self.faults.insert(victim, fault);
+        self.step();
+    }
+
+    /// Checks V2.
+    fn perform(&mut self, event: Event) {
+        self.finish_operations();
+        let healthy = self.healthy();
+        if has_violation() || healthy.len() < 2 {
+            return;
+        }
+
+        count(&format!("event: {event:?}"));
+        let servable = self.servable_slots();
+        match event {
+            Event::Leave(nodes) => {
+                // One node remains for the callers.
+                let nodes = nodes.min(healthy.len() - 1);
+                for id in healthy.into_iter().choose_multiple(&mut rand::rng(), nodes) {
+                    self.record(format!("node {id} leaves at {} ms", now()));
+                    self.departed.insert(id);
+                    self.world.leave_and_terminate(id);
+                }
+            }
+            Event::Join => {
+                let id = self.world.add_node();
+                self.record(format!("node {id} joins at {} ms", now()));
+            }
+            Event::Restart => {
+                let id = choose(&healthy);
+                self.record(format!("node {id} restarts at {} ms", now()));
+                self.world.terminate(id);
+            }
+            Event::SecondFault => return self.add_fault(),
+        }
+        self.finish_operations();
+
+        let lost = &servable - &self.servable_slots();
+        if let Some(&slot) = lost.first()
+            && self.healthy().len() >= 2
+        {
+            let chosen = self.world.chosen(slot);
+            let details = format!("{} slots, such as {slot} at {chosen:?}", lost.len());
+            self.fail("V2: an operation costs no quorum", &details);
+        }
+    }
+
+    // Checks.
+
+    /// Checks V1.
+    fn expect_service(&mut self) {
+        self.finish_operations();
+        let bound = if self.has_sick_node() {
+            SICKNESS_BOUND
+        } else {
+            FAILOVER_BOUND
+        };
+
+        let started = now();
+        let mut disturbed_until = started;
+        self.probes.send_through(&self.world, &self.healthy());
+        while now() < disturbed_until + QUIET_PERIOD && !has_violation() {
+            self.step();
+            for failure in self.probes.take_failures() {
+                if !self.servable_slots().contains(&failure.slot) {
+                    continue;
+                }
+                disturbed_until = now();
+                if disturbed_until > started + bound {
+                    let owner = self.world.owner(failure.slot);
+                    let details = format!("{failure:?} with the owner {owner:?}");
+                    self.fail("V1: a healthy majority serves", &details);
+                }
+            }
+        }
+        self.probes.stop();
+        measurement(format!(
+            "served after {} ms, of at most {bound}",
+            disturbed_until - started
+        ));
+    }
+
+    /// Brings all nodes back. The placement must recover by itself.
+    fn expect_recovery(mut self) {
+        self.traffic.stop();
+        for (id, fault) in self.faults {
+            fault.apply(&mut self.world, id, false);
+        }
+        for id in self.world.machines() {
+            self.world.start_node(id);
+        }
+        self.world.settle();
+    }
+}
