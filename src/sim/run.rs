@@ -37,6 +37,10 @@ enum Scenario {
     Pause,
     /// One of three nodes can send but not receive
     SendOnly,
+    /// One of three nodes fails in one of those ways, just after all were short of CPU
+    FailureAfterShortage,
+    /// The same, while the shortage goes on
+    FailureDuringShortage,
     /// One of three nodes returns after its slots have failed over
     Return,
     /// A node returns from a power loss, and the next one stops once all are in sync
@@ -226,6 +230,8 @@ impl Plan {
             Scenario::Kill => availability::node_failure(NodeFailure::Killed),
             Scenario::Pause => availability::node_failure(NodeFailure::Paused),
             Scenario::SendOnly => availability::node_failure(NodeFailure::SendOnly),
+            Scenario::FailureAfterShortage => availability::failure_after_shortage(failure),
+            Scenario::FailureDuringShortage => availability::failure_during_shortage(failure),
             Scenario::Return => availability::node_return(),
             Scenario::InSync => rolling_restart::after_power_loss(self.nodes.unwrap_or(3)),
             Scenario::Bystander => availability::bystander(),

@@ -25,6 +25,10 @@ const KEYS: usize = 48;
 /// The bound on the median pause of the keys whose owner has failed.
 const MAX_FAILOVER_PAUSE: Millis = 500;
 
+/// The manual's bounds on a failover just after a shortage of CPU, and during one.
+const MAX_FAILOVER_AFTER_SHORTAGE: Millis = 4 * SECOND;
+const MAX_FAILOVER_DURING_SHORTAGE: Millis = 12 * SECOND;
+
 /// The bound on the latency of keys that a fault must not affect.
 const MAX_UNDISTURBED_LATENCY: Millis = 50;
 
@@ -73,6 +77,63 @@ pub(crate) fn node_failure(failure: NodeFailure) {
     world.run_for(12 * SECOND);
     probes.expect_failover("the failed node's keys", |slot| Some(slot.owner) == victim);
     probes.expect_undisturbed("other keys", |slot| Some(slot.owner) != victim);
+}
+
+/// One of three nodes fails just as a shortage of CPU ends, so its peers still suspect it slowly.
+pub(crate) fn failure_after_shortage(failure: NodeFailure) {
+    let mut world = start(3, LinkQuality::default());
+    let all = world.machines();
+    stutter(&mut world, &all, 4 * SECOND, |_| false);
+
+    let failed_at = now();
+    failure.inject(&mut world, VICTIM);
+    if !world.run_until(MAX_FAILOVER_AFTER_SHORTAGE, has_failed_over) {
+        violation("availability", "the failover takes too long");
+    }
+    measurement(format!("the failover took {} ms", now() - failed_at));
+}
+
+/// One of three nodes fails, and the other two remain short of CPU.
+pub(crate) fn failure_during_shortage(failure: NodeFailure) {
+    let mut world = start(3, LinkQuality::default());
+    let mut machines = world.machines();
+    stutter(&mut world, &machines, 4 * SECOND, |_| false);
+
+    let failed_at = now();
+    failure.inject(&mut world, VICTIM);
+    machines.retain(|&id| id != VICTIM);
+    let bound = MAX_FAILOVER_DURING_SHORTAGE;
+    stutter(&mut world, &machines, bound, has_failed_over);
+    if !has_failed_over(&world) {
+        violation("availability", "the failover takes too long");
+    }
+    measurement(format!("the failover took {} ms", now() - failed_at));
+}
+
+fn has_failed_over(world: &World) -> bool {
+    Slot::all().all(|slot| world.owner(slot) != Some(VICTIM) && world.is_served(slot))
+}
+
+/// Stops each of `machines` for 30 to 250 ms at a time, for `span` or until `is_done`.
+fn stutter(world: &mut World, machines: &[MachineId], span: Millis, is_done: fn(&World) -> bool) {
+    const TURN: Millis = 10;
+    let mut resumes_at = BTreeMap::new();
+    let end = now() + span;
+    while now() < end && !is_done(world) && !has_violation() {
+        for &id in machines {
+            let resumes_at = resumes_at.entry(id).or_insert(0);
+            if *resumes_at <= now() {
+                world.unpause(id);
+                *resumes_at = now() + TURN + rand::random_range(30..=250);
+            } else {
+                world.pause(id);
+            }
+        }
+        world.run_for(TURN);
+    }
+    for &id in machines {
+        world.unpause(id);
+    }
 }
 
 /// One of six nodes in three zones fails, while the callers in its zone send checks through it. No

@@ -102,6 +102,21 @@ mod returning_node {
     }
 }
 
+/// The manual's bounds on a failover among nodes that are short of CPU.
+mod failover_and_shortage {
+    seeds! {
+        "--scenario failure-after-shortage --slots 256";
+        killed_after: 0,
+        send_only_after: 2,
+    }
+
+    seeds! {
+        "--scenario failure-during-shortage --slots 256";
+        killed_during: 0,
+        send_only_during: 2,
+    }
+}
+
 /// Once all nodes report that they are in sync, the next one may stop.
 mod in_sync {
     seeds! {
