@@ -256,8 +256,8 @@ impl ClusterHandle {
             .map_err(|_| WireError::Unavailable)
     }
 
-    /// Makes the shutdown that follows take this node out of the cluster, if the others can do
-    /// without it. Does not wait. The log says if the node stays a member.
+    /// Makes the shutdown that follows take this node out of the cluster, if the others can take
+    /// its replicas. Does not wait. The log says if the node stays a member.
     pub fn try_leave(&self) {
         if self.send_command(ControllerCommand::TryLeave).is_err() {
             tracing::warn!("this node is too busy to leave the cluster, so it stays a member");

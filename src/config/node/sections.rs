@@ -42,8 +42,8 @@ pub struct ClusterConfig {
     /// Default: 10 minutes, which is longer than a reboot takes.
     #[serde(deserialize_with = "values::duration::<_, { 10 * SECOND }, { 30 * DAY }>")]
     pub repair_after: Duration,
-    /// Leave the cluster on SIGTERM, unless the other nodes need this one. Default: `false`, with
-    /// which the node stays a member and is expected back.
+    /// Leave the cluster on SIGTERM, if the other nodes can take its replicas. Default: `false`,
+    /// with which the node stays a member and is expected back.
     pub leave_on_terminate: bool,
     /// Bandwidth limit for slot transfers, 64 KiB to 16 GiB per second. Default: 64 MiB, which
     /// leaves half of a gigabit link for checks. A slot that changes too fast to be copied at this

@@ -1,5 +1,6 @@
 //! Nodes join, drain and restart.
 
+use distributed_rate_limiter::Check;
 use distributed_rate_limiter::admin::{NodeCommand, RingStatus};
 
 use super::{
@@ -134,6 +135,56 @@ async fn three_nodes_are_replaced_by_signals_alone() {
     }
     let (_, printed) = cluster.ctl(3, &["status"]);
     assert!(printed.contains("all 3 nodes are up"), "{printed}");
+}
+
+/// Checks many keys, and expects that each has been granted `count` permits by then.
+async fn assert_keys_are_served(cluster: &Cluster, count: u64) {
+    let builder = cluster.client_with_endpoints(&cluster.running());
+    let client = builder.timeout(HANG_TIMEOUT).connect().await.unwrap();
+    let keys: Vec<_> = (0..200).map(|number| format!("key-{number}")).collect();
+    let checks = keys.iter().map(|key| Check::new("daily", key));
+    for result in client.check_batch(checks).await {
+        let decision = result.unwrap();
+        assert!(decision.allowed && !decision.is_degraded(), "{decision:?}");
+        assert!(decision.limit - decision.remaining >= count, "{decision:?}");
+    }
+}
+
+const DAILY_POLICY: &str = "[policy.daily]\nlimit = \"100/day\"\n";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn a_node_leaves_on_a_signal_although_another_one_is_dead() {
+    let settings = format!("{LEAVE_ON_TERMINATE}[server]\ndrain_timeout = \"50s\"\n");
+    let mut cluster = Cluster::start_with(5, 3, DAILY_POLICY, &settings).await;
+    cluster.wait_in_sync().await;
+    assert_keys_are_served(&cluster, 1).await;
+
+    cluster.kill(4);
+    cluster.node_mut(3).stop();
+    let log = cluster.node(3).log().wait_for_end();
+    cluster.wipe(3);
+    assert_keys_are_served(&cluster, 2).await;
+    assert!(log.contains("left the cluster"), "{log}");
+
+    // The dead node is still a member, and gets its share back.
+    cluster.restart(4);
+    cluster.wait_in_sync().await;
+    let all_own_slots = |views: &[RingStatus]| views.iter().all(|view| view.load.slots > 0);
+    cluster.wait_until("sharing the slots", all_own_slots).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn the_last_nodes_of_two_zones_leave_on_a_signal() {
+    let settings = format!("{LEAVE_ON_TERMINATE}[server]\ndrain_timeout = \"50s\"\n");
+    let zones = ["a", "b", "c", "a", "a"];
+    let mut cluster = Cluster::start_in_zones(&zones, DAILY_POLICY, &settings).await;
+    cluster.wait_in_sync().await;
+    assert_keys_are_served(&cluster, 1).await;
+
+    terminate_together(&mut cluster, &[1, 2]);
+    assert_keys_are_served(&cluster, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

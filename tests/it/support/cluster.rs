@@ -52,6 +52,8 @@ pub(crate) struct Cluster {
     binaries: Binaries,
     /// A host name of all nodes. If there is one, they serve on the default ports.
     shared_name: Option<String>,
+    /// By index. The nodes beyond these have no zone.
+    zones: Vec<&'static str>,
 }
 
 /// Where the nodes keep their data.
@@ -122,6 +124,21 @@ impl Cluster {
         Self::launch(nodes, replicas, Storage::Shared, policies, settings).await
     }
 
+    /// Like [`Cluster::start_with`], with three replicas and a node for each of `zones`.
+    pub(crate) async fn start_in_zones(
+        zones: &[&'static str],
+        policies: &str,
+        settings: &str,
+    ) -> Self {
+        let mut cluster = Self::empty(3, Storage::Shared, policies, settings);
+        cluster.zones = zones.to_vec();
+        for _ in zones {
+            cluster.add();
+        }
+        cluster.wait_balanced().await;
+        cluster
+    }
+
     /// Starts three replicated nodes, which serve HTTP and the Redis protocol on the default ports of
     /// their own addresses, and have `name` in their certificates. The test must have a network
     /// namespace to itself.
@@ -190,6 +207,7 @@ impl Cluster {
             join_list: Vec::new(),
             binaries: Binaries::current(),
             shared_name: None,
+            zones: Vec::new(),
         }
     }
 
@@ -269,6 +287,9 @@ impl Cluster {
             .arg("--advertise")
             .arg(self.address(index).to_string());
 
+        if let Some(zone) = self.zones.get(index) {
+            command.arg("--zone").arg(zone);
+        }
         if self.shared_name.is_some() {
             let ip = self.ip(index);
             command.env("RATELIMITD_HTTP_LISTEN", format!("{ip}:7480"));

@@ -30,34 +30,27 @@ impl Drain {
         }
     }
 
-    /// Begins to leave the cluster before a shutdown, unless the other members need this node.
+    /// Begins to leave the cluster before a shutdown, unless no other node takes slots.
+    ///
+    /// Unlike `node leave`, this does not refuse if too few nodes or zones would remain. The node is
+    /// going to stop anyway, and could only take quorums with it.
     ///
     /// Several nodes may do this at once. That is safe, because none has left until it holds no
     /// replica, and no replica moves to a node that is known to be leaving.
-    ///
-    /// Nodes that are leaving still count as members here, unlike in `node leave`. Suppose that A, B
-    /// and C of five nodes get the signal. If C refused to leave and simply stopped, A and B would
-    /// wait in vain for it to take their replicas.
     pub(in crate::controller) async fn try_leave(coordinator: &mut Coordinator) {
         let members = coordinator.members();
         if coordinator.is_removed() || !members.status().is_member() {
             return;
         }
+        if !members.has_active_peer() {
+            tracing::warn!("this node stays a member, because no other node takes slots");
+            return;
+        }
 
-        let placement = coordinator.placement();
-        let running = members.others().filter(|&node| !members.is_down(node));
-        let obstacle = if !members.has_active_peer() {
-            "no other node takes slots"
-        } else if running.count() < placement.replica_count() {
-            "too few nodes would remain for all replicas"
-        } else if placement.members_need_local_zone(members) {
-            "it is the last node in its zone"
-        } else {
-            tracing::info!("leaving the cluster: draining this node first");
-            let leaving = ReplicaEligibility::Leaving;
-            return coordinator.set_replica_eligibility(leaving).await;
-        };
-        tracing::warn!("this node stays a member, because {obstacle}");
+        tracing::info!("leaving the cluster: draining this node first");
+        coordinator
+            .set_replica_eligibility(ReplicaEligibility::Leaving)
+            .await;
     }
 
     /// Starts the drain before a shutdown. `reply` later gets whether all slots were handed over.

@@ -181,15 +181,10 @@ impl Placement {
 
     /// Whether each replica has a zone to itself now, but would not if `node` took no slots.
     pub(in crate::controller) fn needs_zone_of(&self, node: NodeId) -> bool {
-        needs_zone_of(node, &self.inputs.nodes, self.replica_count())
-    }
-
-    /// Like [`Self::needs_zone_of`] for this node, but counts the members that are leaving as if they
-    /// stayed.
-    pub(in crate::controller) fn members_need_local_zone(&self, members: &Members) -> bool {
-        let nodes = current_members(members).map(|entry| placement_node(entry, members));
-        let nodes: Vec<_> = nodes.collect();
-        needs_zone_of(members.local_node(), &nodes, self.replica_count())
+        let nodes = &self.inputs.nodes;
+        let replicas = self.replica_count();
+        let remaining = zone_count(nodes.iter().filter(|other| other.node != node));
+        replicas > 1 && zone_count(nodes.iter()) >= replicas && remaining < replicas
     }
 
     /// Recomputes the targets. If any input has changed, returns the events that inform consensus.
@@ -241,7 +236,8 @@ impl Placement {
     fn gather_inputs(&self, members: &Members, consensus: &Consensus) -> PlacementInputs {
         let desired_replicas = usize::from(self.desired_replicas);
         let history = members.roster().history();
-        let (mut nodes, replaced) = self.ring_nodes(members, consensus);
+        let in_a_hurry = nodes_in_a_hurry(members, consensus);
+        let (mut nodes, replaced) = self.ring_nodes(members, consensus, in_a_hurry.is_empty());
 
         // Only a lower replica count discards copies. So while too few nodes remain, those that are
         // draining keep their replicas, and failing that, those that should be replaced do.
@@ -273,9 +269,13 @@ impl Placement {
         };
         let entries = members.roster().entries();
         let excluded = entries.filter(|entry| !entry.status.may_hold_replicas());
+        let unavailable = nodes.iter().filter(|node| node.unavailable);
 
         let mut inputs = PlacementInputs {
-            unavailable: unavailable_nodes(&nodes, members, consensus),
+            unavailable: unavailable
+                .map(|node| node.node)
+                .chain(in_a_hurry)
+                .collect(),
             unfit: members.unfit_nodes().into_keys().collect(),
             excluded: excluded.map(|entry| entry.node).collect(),
             positions: inherited_positions(&nodes, history),
@@ -297,10 +297,16 @@ impl Placement {
     ///
     /// A node that is down receives no new slots. With one replica it keeps those that it has,
     /// since nobody else has their data. With more, it is eventually replaced.
+    ///
+    /// A slot moves only once all of its targets have its data. So unless the moves `can_wait`, a
+    /// node that is down is replaced at once. Suppose that D is dead, and L stops while a slot on
+    /// {A, D, L} waits to become {A, B, D}. That slot would be left without a quorum. D may yet be
+    /// alive, so it remains a member, and gets its place back when it returns.
     fn ring_nodes(
         &self,
         members: &Members,
         consensus: &Consensus,
+        can_wait: bool,
     ) -> (Vec<PlacementNode>, Vec<PlacementNode>) {
         let now = clock::mono_now();
         let is_replaced = |node| {
@@ -309,6 +315,7 @@ impl Placement {
             };
             self.desired_replicas > 1
                 && (members.has_successor(node)
+                    || (members.is_down(node) && !can_wait)
                     || members.down_for(node, now).is_some_and(is_overdue))
         };
         current_members(members)
@@ -379,13 +386,9 @@ fn placement_node(entry: &RosterEntry, members: &Members) -> PlacementNode {
     }
 }
 
-/// The unavailable ones of `nodes`, and the draining nodes that cannot wait for paced moves,
-/// because they are stopping or unfit.
-fn unavailable_nodes(
-    nodes: &[PlacementNode],
-    members: &Members,
-    consensus: &Consensus,
-) -> BTreeSet<NodeId> {
+/// The draining nodes that cannot wait for paced moves or for a node that is down, because they
+/// are stopping or unfit.
+fn nodes_in_a_hurry(members: &Members, consensus: &Consensus) -> Vec<NodeId> {
     let is_in_a_hurry = |entry: &&RosterEntry| {
         entry.status.is_draining()
             && entry.status.owner != OwnerEligibility::Eligible
@@ -393,11 +396,7 @@ fn unavailable_nodes(
             && holds_slots(consensus, entry.node)
     };
     let in_a_hurry = members.roster().entries().filter(is_in_a_hurry);
-    let on_ring = nodes.iter().filter(|node| node.unavailable);
-    on_ring
-        .map(|node| node.node)
-        .chain(in_a_hurry.map(|entry| entry.node))
-        .collect()
+    in_a_hurry.map(|entry| entry.node).collect()
 }
 
 /// The slot's chosen replicas, with those first that are best kept: the owner, and then the others
@@ -423,11 +422,6 @@ fn inherited_positions(
         .map(|node| (node.node, history.ring_position(node.node)))
         .filter(|&(_, position)| taken.insert(position))
         .collect()
-}
-
-fn needs_zone_of(node: NodeId, nodes: &[PlacementNode], replicas: usize) -> bool {
-    let remaining = zone_count(nodes.iter().filter(|other| other.node != node));
-    replicas > 1 && zone_count(nodes.iter()) >= replicas && remaining < replicas
 }
 
 /// A node without a zone counts as a zone of its own.
