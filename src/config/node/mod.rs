@@ -353,6 +353,7 @@ impl NodeConfig {
         }
         problems.extend(self.check_first_start());
         problems.extend(self.check_authentication());
+        problems.extend(self.check_drain_timeout());
         problems.extend(self.check_frontends(self.requires_token()));
         problems
     }
@@ -377,6 +378,19 @@ impl NodeConfig {
             advertised.as_deref(),
         ));
         problems
+    }
+
+    /// The default suits a hand-off, which copies no data.
+    fn check_drain_timeout(&self) -> Option<SettingProblem> {
+        let is_default = self.server.drain_timeout == ServerConfig::default().drain_timeout;
+        if !self.cluster.leave_on_terminate || !is_default {
+            return None;
+        }
+        let message = "with `leave_on_terminate`, the default `drain_timeout` may stop the node \
+                       before its data has moved";
+        let hint = "measure how long `ratelimitctl node leave` takes, and set a longer \
+                    `drain_timeout` in [server]";
+        Some(SettingProblem::warning("cluster.leave_on_terminate", message).hint(hint))
     }
 
     fn check_authentication(&self) -> Option<SettingProblem> {

@@ -566,6 +566,17 @@ fn warns_about_trusted_proxies_without_client_address() {
     );
 }
 
+#[test]
+fn warns_about_leaving_with_the_default_drain_timeout() {
+    let leaves = "[cluster]\nleave_on_terminate = true\n";
+    assert_prefixes(
+        &file_diagnostics(leaves),
+        &["2:22: warning: with `leave_on_terminate`, the default `drain_timeout`"],
+    );
+    let has_time = format!("{leaves}[server]\ndrain_timeout = \"5min\"");
+    assert_prefixes(&file_diagnostics(&has_time), &[]);
+}
+
 /// Formats an `[http]` table that sets each of `file_keys` to some path.
 fn http_table(listen: Option<&str>, file_keys: &[&str]) -> String {
     let mut lines = vec!["[http]".to_owned()];
