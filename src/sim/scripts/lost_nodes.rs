@@ -11,6 +11,7 @@ use ratelimit_core::types::{NodeId, Replicas, Slot};
 use crate::hardware::network::MachineId;
 use crate::machine::Crash;
 use crate::operator::Operator;
+use crate::recorder::violation;
 use crate::time::{SECOND, now};
 use crate::workloads::windows;
 use crate::world::{World, disconnect, reconnect};
@@ -62,6 +63,25 @@ pub(crate) fn regrowth(world: &mut World) {
         expect_copies(world, copies);
     }
     expect_blocks(world);
+}
+
+/// A node joins while another is dead, so some slots cannot reach their targets. Their owners must
+/// still hand them off when they stop.
+pub(crate) fn restarts_amid_blocked_moves(world: &mut World) {
+    let mut machines = world.machines();
+    let dead = machines.pop().expect("there are nodes");
+    world.crash(dead, Crash::Kill);
+    world.run_for(8 * SECOND);
+    world.add_node();
+
+    for id in machines {
+        world.run_for(4 * SECOND);
+        world.terminate(id);
+        if !world.run_until(10 * SECOND, |world| !world.is_stopping(id)) {
+            violation("availability", format!("node {id} cannot hand off"));
+        }
+        world.start_node(id);
+    }
 }
 
 /// Two of four nodes are told to drain before either has heard of the other.

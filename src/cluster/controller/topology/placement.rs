@@ -24,7 +24,8 @@ struct PlacementInputs {
     nodes: Vec<PlacementNode>,
     /// Those of `nodes` that are draining, but keep their replicas because too few others remain.
     draining: BTreeSet<NodeId>,
-    /// By slot, the [`ranked_replicas`]. Only determined while any of `nodes` are `draining`.
+    /// By slot, the [`ranked_replicas`]. Only determined while any of `nodes` are `draining`, or
+    /// some are `down` and others `handing_off`.
     current_replicas: Vec<Replicas>,
     /// The ring positions that any of `nodes` have inherited, by node.
     positions: BTreeMap<NodeId, NodeId>,
@@ -40,6 +41,9 @@ struct PlacementInputs {
     unavailable: BTreeSet<NodeId>,
     /// The nodes that should give up their slots without delay, if a fit replica can take them.
     unfit: BTreeSet<NodeId>,
+    /// The nodes that are up, but stopping or unfit.
+    handing_off: BTreeSet<NodeId>,
+    down: BTreeSet<NodeId>,
 }
 
 impl PlacementInputs {
@@ -74,14 +78,21 @@ impl PlacementInputs {
             targets = targets.iter().map(translate).collect();
         }
 
-        for (target, &current) in targets.iter_mut().zip(&self.current_replicas) {
-            *target = self.target_while_short(*target, current);
+        if !self.draining.is_empty() {
+            for (target, &current) in targets.iter_mut().zip(&self.current_replicas) {
+                *target = self.target_while_short(*target, current);
+            }
         }
         for &(slot, owner) in &self.unavailable_slots {
             targets[slot.index()] = Replicas::single(owner);
         }
         for target in &mut targets {
             *target = self.with_fit_owner(*target);
+        }
+        for (target, &current) in targets.iter_mut().zip(&self.current_replicas) {
+            if self.blocks_hand_off(*target, current) {
+                *target = self.fittest_first(current);
+            }
         }
         Some(targets)
     }
@@ -92,10 +103,26 @@ impl PlacementInputs {
         if !target.as_slice().first().is_some_and(is_unfit) {
             return target;
         }
+        self.fittest_first(target)
+    }
+
+    fn fittest_first(&self, replicas: Replicas) -> Replicas {
         let is_available = |id| self.nodes.iter().any(|it| it.node == id && !it.unavailable);
-        let mut nodes = target.as_slice().to_vec();
-        nodes.sort_by_key(|node| (!is_available(*node), is_unfit(node)));
+        let mut nodes = replicas.as_slice().to_vec();
+        nodes.sort_by_key(|node| (!is_available(*node), self.unfit.contains(node)));
         Replicas::from_nodes(&nodes)
+    }
+
+    /// Whether one of the `current` replicas must give up its slots, but could not hand this one to
+    /// the owner in `target`. The slot then has to make do with the replicas that it has.
+    ///
+    /// Suppose that D is down when N joins, and a slot on {A, B, C} gets the target {N, A, D}. That
+    /// move waits for D. If A then falls sick or stops, B must take over, because N has no copy.
+    fn blocks_hand_off(&self, target: Replicas, current: Replicas) -> bool {
+        let target_owner = target.as_slice().first();
+        self.handing_off.iter().any(|&node| current.contains(node))
+            && self.down.iter().any(|&node| target.contains(node))
+            && target_owner.is_some_and(|&owner| !current.contains(owner))
     }
 
     /// A slot's target while too few nodes take slots. Each available node gets a replica, and
@@ -207,6 +234,8 @@ impl Placement {
         let targets_changed = nodes_changed
             || inputs.current_replicas != self.inputs.current_replicas
             || inputs.unfit != self.inputs.unfit
+            || inputs.handing_off != self.inputs.handing_off
+            || inputs.down != self.inputs.down
             || inputs.positions != self.inputs.positions
             || inputs.unavailable_slots != self.inputs.unavailable_slots;
         // If no node can take slots, the previous targets remain.
@@ -261,7 +290,10 @@ impl Placement {
         }
         nodes.sort_by_key(|node| node.node);
 
-        let current_replicas = if draining.is_empty() {
+        let handing_off = nodes_handing_off(members);
+        let down = members.down_nodes();
+        let may_block_hand_offs = !handing_off.is_empty() && !down.is_empty();
+        let current_replicas = if draining.is_empty() && !may_block_hand_offs {
             Vec::new()
         } else {
             let ranked = |slot| ranked_replicas(slot, members, consensus);
@@ -281,6 +313,8 @@ impl Placement {
             positions: inherited_positions(&nodes, history),
             nodes,
             draining,
+            handing_off,
+            down,
             current_replicas,
             desired_replicas,
             was_replicated,
@@ -288,7 +322,7 @@ impl Placement {
             removed: members.roster().removed().collect(),
         };
         if inputs.replica_count() == 1 {
-            inputs.unavailable_slots = slots_owned_by(&members.down_nodes(), consensus);
+            inputs.unavailable_slots = slots_owned_by(&inputs.down, consensus);
         }
         inputs
     }
@@ -397,6 +431,16 @@ fn nodes_in_a_hurry(members: &Members, consensus: &Consensus) -> Vec<NodeId> {
     };
     let in_a_hurry = members.roster().entries().filter(is_in_a_hurry);
     in_a_hurry.map(|entry| entry.node).collect()
+}
+
+/// The nodes on the ring that are up, but should own no slots.
+fn nodes_handing_off(members: &Members) -> BTreeSet<NodeId> {
+    let on_ring = members.roster().ring_members();
+    on_ring
+        .filter(|entry| entry.status.owner != OwnerEligibility::Eligible)
+        .map(|entry| entry.node)
+        .filter(|&node| !members.is_down(node))
+        .collect()
 }
 
 /// The slot's chosen replicas, with those first that are best kept: the owner, and then the others
