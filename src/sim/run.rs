@@ -9,6 +9,7 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::prelude::*;
 
 use crate::hardware::network::{LinkQuality, MachineLoss};
+use crate::liveness::LastingFault;
 use crate::nemesis::{self, Fault, Workloads};
 use crate::recorder::{self, Coverage, Outcome};
 use crate::scenarios::availability::{self, NodeFailure};
@@ -140,6 +141,9 @@ pub struct Plan {
     /// Inject only these faults [default: some of them, by seed]
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Fault>,
+    /// The first fault that never ends, in the scenario `liveness` [default: by seed]
+    #[arg(long, value_enum)]
+    lasting_fault: Option<LastingFault>,
     /// Also use the other types of limit, overrides and blocks [default: with odd seeds]
     #[arg(long)]
     limit_types: Option<bool>,
@@ -226,7 +230,7 @@ impl Plan {
                     },
                 );
             }
-            Scenario::Liveness => liveness::run(nodes, has_zones),
+            Scenario::Liveness => liveness::run(nodes, has_zones, self.lasting_fault),
             Scenario::Kill => availability::node_failure(NodeFailure::Killed),
             Scenario::Pause => availability::node_failure(NodeFailure::Paused),
             Scenario::SendOnly => availability::node_failure(NodeFailure::SendOnly),

@@ -1,6 +1,6 @@
 //! The faults that a node keeps until the end of a run.
 
-use rand::random_bool;
+use clap::ValueEnum;
 
 use crate::hardware::network::MachineId;
 use crate::machine::Crash;
@@ -8,8 +8,8 @@ use crate::scenarios::sickness::{self, Degree, Sickness, Spread};
 use crate::workloads::limit_types::choose;
 use crate::world::World;
 
-#[derive(Debug, Clone, Copy)]
-pub(super) enum LastingFault {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum LastingFault {
     Dead,
     /// As by `SIGSTOP`.
     Paused,
@@ -17,33 +17,32 @@ pub(super) enum LastingFault {
     ReceiveOnly,
     /// Frozen for 300 of every 400 ms, which is too short for a failover.
     Stuttering,
-    Sick(Sickness),
+    /// This and the following are the severe degrees of a [`Sickness`].
+    Freezes,
+    SlowWrites,
+    PacketLoss,
 }
 
 impl LastingFault {
-    pub(super) fn choose(may_be_sickness: bool) -> Self {
-        if may_be_sickness && random_bool(0.4) {
-            choose(&[
-                Self::Stuttering,
-                Self::Stuttering,
-                Self::Stuttering,
-                Self::Sick(Sickness::Freezes),
-                Self::Sick(Sickness::SlowWrites),
-                Self::Sick(Sickness::PacketLoss),
-            ])
-        } else {
-            choose(&[Self::Dead, Self::Paused, Self::SendOnly, Self::ReceiveOnly])
-        }
+    /// A random one of the faults that are allowed.
+    pub(super) fn choose(is_allowed: impl Fn(Self) -> bool) -> Self {
+        let mut faults = Self::value_variants().to_vec();
+        faults.retain(|&fault| is_allowed(fault));
+        choose(&faults)
     }
 
     /// Whether the node still takes part in the cluster.
     pub(super) const fn is_sickness(self) -> bool {
-        matches!(self, Self::Stuttering | Self::Sick(_))
+        !matches!(
+            self,
+            Self::Dead | Self::Paused | Self::SendOnly | Self::ReceiveOnly
+        )
     }
 
     /// Gives machine `id` the fault for the next [`sickness::STEP`], or ends it. A dead node is
     /// not started.
     pub(super) fn apply(self, world: &mut World, id: MachineId, is_active: bool) {
+        let severe = |kind| sickness::Fault::new(kind, Degree::Severe, Spread::One);
         match self {
             Self::Dead if world.machine(id).is_up() => world.crash(id, Crash::Kill),
             Self::Dead => {}
@@ -52,10 +51,9 @@ impl LastingFault {
             Self::SendOnly => set_cut(world, |other| (other, id), is_active),
             Self::ReceiveOnly => set_cut(world, |other| (id, other), is_active),
             Self::Stuttering => sickness::Fault::Frozen(300, 400).apply(world, id, is_active),
-            Self::Sick(kind) => {
-                let fault = sickness::Fault::new(kind, Degree::Severe, Spread::One);
-                fault.apply(world, id, is_active);
-            }
+            Self::Freezes => severe(Sickness::Freezes).apply(world, id, is_active),
+            Self::SlowWrites => severe(Sickness::SlowWrites).apply(world, id, is_active),
+            Self::PacketLoss => severe(Sickness::PacketLoss).apply(world, id, is_active),
         }
     }
 }

@@ -37,7 +37,7 @@ use rand::{random_bool, random_range};
 use ratelimit_core::types::{NodeId, Slot};
 
 use self::callers::{HOT_KEY, Probes, Traffic};
-use self::faults::LastingFault;
+pub(crate) use self::faults::LastingFault;
 use crate::hardware::network::{MachineId, machine_at};
 use crate::nemesis::{self, Fault};
 use crate::recorder::{count, has_violation, measurement, violation};
@@ -97,14 +97,21 @@ enum Layout {
     UnevenZones,
 }
 
-pub(crate) fn run(nodes: u8, has_zones: bool) {
+/// Without a `first_fault`, the seed chooses one.
+pub(crate) fn run(nodes: u8, has_zones: bool, first_fault: Option<LastingFault>) {
     let layout = if has_zones {
         choose(&[Layout::EvenZones, Layout::UnevenZones, Layout::UnevenZones])
     } else {
         Layout::NoZones
     };
     let mut world = start(nodes, layout);
-    windows::start(&world);
+
+    // A slow write puts its node's clock ahead of true time until the turn ends, so the invariants
+    // would see grants expire early. Such a run records none, and only the first fault can be one.
+    let first_fault = first_fault.unwrap_or_else(|| LastingFault::choose(|_| true));
+    if first_fault != LastingFault::SlowWrites {
+        windows::start(&world);
+    }
     // Only a running node can tell a key's slot, and the faults may leave none.
     let probes = Probes::new(&world);
     let hot_slot = world.slot_of(HOT_KEY);
@@ -122,7 +129,7 @@ pub(crate) fn run(nodes: u8, has_zones: bool) {
         world,
     };
     trial.record(format!("{nodes} nodes, {layout:?}, {:?}", trial.traffic));
-    trial.add_fault();
+    trial.add_fault(first_fault);
     for _ in 0..random_range(1..=3) {
         // Otherwise the event comes before the nodes have noticed the previous one.
         if random_bool(0.7) {
@@ -261,9 +268,8 @@ impl Trial {
     // Events.
 
     /// A sickness prefers the busiest node, whose stalls are the easiest to mistake for load.
-    fn add_fault(&mut self) {
+    fn add_fault(&mut self, fault: LastingFault) {
         let intact = self.intact();
-        let fault = LastingFault::choose(!self.has_sick_node());
         let busiest = self.traffic.busiest(&self.world);
         let victim = busiest
             .filter(|id| intact.contains(id) && fault.is_sickness() && random_bool(0.8))
@@ -304,7 +310,13 @@ impl Trial {
                 self.record(format!("node {id} restarts at {} ms", now()));
                 self.world.terminate(id);
             }
-            Event::SecondFault => return self.add_fault(),
+            Event::SecondFault => {
+                let fault = LastingFault::choose(|fault| {
+                    let is_second_sickness = fault.is_sickness() && self.has_sick_node();
+                    !is_second_sickness && fault != LastingFault::SlowWrites
+                });
+                return self.add_fault(fault);
+            }
         }
         self.finish_operations();
 
