@@ -10,7 +10,9 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 /// The invariants that are about speed, availability or advice, and that a mutation outside the
 /// tour's table may therefore break.
-const NOT_ABOUT_SAFETY: [&str; 4] = [
+const NOT_ABOUT_SAFETY: [&str; 6] = [
+    "V1",
+    "V2",
     "availability",
     "in sync",
     "round trips between zones",

@@ -74,6 +74,21 @@ mod random_faults {
     }
 }
 
+/// Operations while a fault lasts, on three to seven nodes.
+mod liveness {
+    seeds! {
+        "--scenario liveness";
+        seed_0: 0,
+        seed_1: 1,
+        seed_2: 2,
+        seed_3: 3,
+        seed_4: 4,
+        seed_5: 5,
+        seed_6: 6,
+        seed_7: 7,
+    }
+}
+
 /// The operator sends `drain`, `resume`, `leave` and SIGTERM in any order.
 mod maintenance {
     seeds! {
@@ -340,6 +355,7 @@ mod lost_nodes {
         replaced_by_signals: "--script replaced-by-signals --nodes 3",
         two_of_four_leave: "--script too-many-leave --nodes 4",
         three_of_five_leave: "--script too-many-leave --nodes 5",
+        restarts_amid_blocked_moves: "--script restarts-amid-blocked-moves --nodes 5",
         wiped_pair: "--script wiped-pair --nodes 7",
         removal_with_absent_node: "--script removal-with-absent-node --nodes 5",
         removal_with_absent_node_and_one_replica:
