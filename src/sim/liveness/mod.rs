@@ -10,8 +10,9 @@
 //! 4. All nodes return, and every slot must reach its targets.
 //!
 //! A node is *healthy* if it is running and has no lasting fault. A slot is *servable* if a majority
-//! of its replicas are healthy. That follows from the injected faults and the chosen configurations
-//! alone, whatever the nodes think of each other.
+//! of its replicas are healthy and have its data. That follows from the injected faults, the chosen
+//! configurations and the disks, whatever the nodes think of each other. A replica can lack the data
+//! because a move needs only a quorum of the new replicas (T6), and a fault may stop it there.
 //!
 //! - **V1** Within [`FAILOVER_BOUND`], or [`SICKNESS_BOUND`] while a node is sick, every servable
 //!   slot is served promptly through every healthy node.
@@ -199,6 +200,27 @@ impl Trial {
         violation(invariant, format!("{details}, after: {story}"));
     }
 
+    /// The slot's owner, and what each of its replicas has stored.
+    fn describe(&self, slot: Slot) -> String {
+        let chosen = self.world.chosen(slot).expect("the cluster has formed");
+        let owner = self.world.owner(slot);
+        let mut parts = vec![format!("slot {slot} v{} of {owner:?}", chosen.version)];
+        for id in self.world.machines() {
+            let disk = self.world.machine(id).disk().borrow();
+            if disk.node().is_some_and(|it| chosen.replicas.contains(it)) {
+                let state = disk.synced_acceptor_state(slot);
+                let version = state.version();
+                let data = if state.is_complete() {
+                    "with"
+                } else {
+                    "without"
+                };
+                parts.push(format!("node {id} at v{version} {data} data"));
+            }
+        }
+        parts.join(", ")
+    }
+
     // The truth about the nodes.
 
     /// The machines that have no lasting fault, and have not left. One may be restarting.
@@ -219,11 +241,16 @@ impl Trial {
     }
 
     fn servable_slots(&self) -> BTreeSet<Slot> {
-        let healthy = self.healthy().into_iter();
-        let healthy: Vec<NodeId> = healthy.filter_map(|id| self.world.node_id(id)).collect();
+        let healthy = self.healthy();
         let is_servable = |&slot: &Slot| {
+            let has_copy = |node: NodeId| {
+                healthy.iter().any(|&id| {
+                    let disk = self.world.machine(id).disk().borrow();
+                    disk.node() == Some(node) && disk.synced_acceptor_state(slot).is_complete()
+                })
+            };
             let chosen = self.world.chosen(slot);
-            chosen.is_some_and(|it| it.replicas.has_quorum(|node| healthy.contains(&node)))
+            chosen.is_some_and(|it| it.replicas.has_quorum(has_copy))
         };
         Slot::all().filter(is_servable).collect()
     }
@@ -324,8 +351,7 @@ impl Trial {
         if let Some(&slot) = lost.first()
             && self.healthy().len() >= 2
         {
-            let chosen = self.world.chosen(slot);
-            let details = format!("{} slots, such as {slot} at {chosen:?}", lost.len());
+            let details = format!("{} slots, such as {}", lost.len(), self.describe(slot));
             self.fail("V2: an operation costs no quorum", &details);
         }
     }
@@ -346,14 +372,15 @@ impl Trial {
         self.probes.send_through(&self.world, &self.healthy());
         while now() < disturbed_until + QUIET_PERIOD && !has_violation() {
             self.step();
-            for failure in self.probes.take_failures() {
-                if !self.servable_slots().contains(&failure.slot) {
-                    continue;
-                }
+            let mut failures = self.probes.take_failures();
+            if !failures.is_empty() {
+                let servable = self.servable_slots();
+                failures.retain(|failure| servable.contains(&failure.slot));
+            }
+            if let Some(failure) = failures.first() {
                 disturbed_until = now();
                 if disturbed_until > started + bound {
-                    let owner = self.world.owner(failure.slot);
-                    let details = format!("{failure:?} with the owner {owner:?}");
+                    let details = format!("{failure:?}, {}", self.describe(failure.slot));
                     self.fail("V1: a healthy majority serves", &details);
                 }
             }
