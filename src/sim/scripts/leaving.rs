@@ -8,7 +8,7 @@ use crate::machine::Crash;
 use crate::recorder::violation;
 use crate::time::{Millis, SECOND};
 use crate::workloads::limit_types::choose;
-use crate::world::World;
+use crate::world::{World, disconnect, reconnect};
 
 /// Longer than `drain_timeout`.
 const EXIT_TIMEOUT: Millis = 40 * SECOND;
@@ -66,6 +66,30 @@ pub(super) fn too_many(world: &mut World) {
         }
         world.run_for(SECOND);
         world.settle();
+    }
+}
+
+/// A node gets the signal so soon after its start that it has not reached its peers yet. It still
+/// gives up its replicas.
+pub(super) fn at_start(world: &mut World) {
+    let mut others = world.machines();
+    let id = others.pop().expect("there are nodes");
+    // A node that owns no slots has nothing else to wait for.
+    world.terminate(id);
+    expect_exits(world, &[id]);
+
+    disconnect(world, id, &others);
+    world.start_node(id);
+    world.run_until(SECOND, |world| world.node(id).is_some());
+    world.leave_and_terminate(id);
+    world.run_for(500);
+    reconnect(world, id, &others);
+    expect_exits(world, &[id]);
+
+    let node = world.node_id(id).expect("the node has run");
+    let mut configs = Slot::all().filter_map(|slot| world.chosen(slot));
+    if let Some(kept) = configs.find(|config| config.replicas.contains(node)) {
+        violation("availability", format!("{node} has exited with {kept:?}"));
     }
 }
 

@@ -89,6 +89,8 @@ pub(crate) enum Script {
     ReplacedBySignals,
     /// More nodes leave on SIGTERM than the cluster can spare; use four or five nodes
     TooManyLeave,
+    /// A node gets SIGTERM, and must leave, before it has reached its peers; use five nodes
+    LeavesAtStart,
     /// A node joins while one is dead, and the others restart in turn; use five nodes
     RestartsAmidBlockedMoves,
     /// Two nodes that share slots are wiped, and each is removed once; use seven nodes
@@ -164,6 +166,7 @@ impl Script {
             Self::StoppedAfterDrain => stopped_after_drain(&mut world),
             Self::ReplacedBySignals => leaving::replace_all(&mut world),
             Self::TooManyLeave => leaving::too_many(&mut world),
+            Self::LeavesAtStart => leaving::at_start(&mut world),
             Self::RestartsAmidBlockedMoves => lost_nodes::restarts_amid_blocked_moves(&mut world),
             Self::WipedPair => lost_nodes::wiped_pair(&mut world),
             Self::RemovalWithAbsentNode => lost_nodes::removal_with_absent_node(&mut world),

@@ -355,6 +355,7 @@ mod lost_nodes {
         replaced_by_signals: "--script replaced-by-signals --nodes 3",
         two_of_four_leave: "--script too-many-leave --nodes 4",
         three_of_five_leave: "--script too-many-leave --nodes 5",
+        leaves_at_start: "--script leaves-at-start --nodes 5",
         restarts_amid_blocked_moves: "--script restarts-amid-blocked-moves --nodes 5",
         wiped_pair: "--script wiped-pair --nodes 7",
         removal_with_absent_node: "--script removal-with-absent-node --nodes 5",

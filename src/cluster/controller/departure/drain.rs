@@ -7,7 +7,7 @@ use std::sync::Arc;
 use ratelimit_core::protocol::admin::HandOffStep;
 use ratelimit_core::protocol::member_status::ReplicaEligibility;
 use ratelimit_core::types::{NodeId, Replicas, Slot};
-use ratelimit_engine::Engine;
+use ratelimit_engine::{Engine, clock};
 use tokio::sync::oneshot;
 
 use crate::consensus::Consensus;
@@ -42,7 +42,7 @@ impl Drain {
         if coordinator.is_removed() || !members.status().is_member() {
             return;
         }
-        if !members.has_active_peer() {
+        if !members.expects_active_peer(clock::mono_now()) {
             tracing::warn!("this node stays a member, because no other node takes slots");
             return;
         }
@@ -91,9 +91,12 @@ impl Drain {
         let is_giving_up_replicas = status.is_draining() && has_unsettled_slots(coordinator, local);
         let is_done = owns_nothing && !is_giving_up_replicas;
 
-        // A hand-off needs a working disk here, and a peer that takes slots.
-        let is_stuck =
-            self.engine.fail_stop().is_tripped() || !coordinator.members().has_active_peer();
+        // A hand-off needs a working disk here, and a peer that takes slots. A node that will not
+        // return also waits for one that is about to connect.
+        let members = coordinator.members();
+        let has_peer = members.has_active_peer()
+            || (status.is_draining() && members.expects_active_peer(clock::mono_now()));
+        let is_stuck = self.engine.fail_stop().is_tripped() || !has_peer;
         if let Some(reply) = self.shutdown_reply.take_if(|_| is_done || is_stuck) {
             if is_leaving && !has_left {
                 tracing::warn!(
@@ -117,8 +120,11 @@ fn has_incoming_moves(consensus: &Consensus) -> bool {
 ///
 /// The targets include a draining node only while too few others remain. If A and B of four nodes
 /// leave, a slot on {A, B, C} gets the target {A, C, D} or {B, C, D}. Both wait for that, and the
-/// slot keeps its quorum.
+/// slot keeps its quorum. Just after a start, the targets are wrong: all peers seem to be down.
 fn has_unsettled_slots(coordinator: &Coordinator, node: NodeId) -> bool {
+    if !coordinator.members().is_view_settled(clock::mono_now()) {
+        return holds_slots(coordinator.consensus(), node);
+    }
     let mut targets = Slot::all().zip(coordinator.placement().targets().iter());
     targets.any(|(slot, target)| {
         let chosen = coordinator.consensus().chosen(slot);

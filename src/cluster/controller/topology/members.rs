@@ -186,6 +186,19 @@ impl Members {
             .any(|entry| entry.status.may_own_slots() && self.is_connected(entry.node))
     }
 
+    /// Like [`Self::has_active_peer`], but also counts a peer that may be about to connect: one that
+    /// is only suspected, or that has had no time to since this node started.
+    pub(in crate::controller) fn expects_active_peer(&self, now: MonoTime) -> bool {
+        let mut peers = self
+            .roster
+            .entries()
+            .filter(|it| it.node != self.local.node);
+        peers.any(|entry| {
+            let is_gone = self.is_down(entry.node) && self.is_view_settled(now);
+            entry.status.may_own_slots() && !is_gone
+        })
+    }
+
     /// Whether `peer` is in this node's zone. A node without a zone shares it with nobody.
     pub(in crate::controller) fn is_in_local_zone(&self, peer: NodeId) -> bool {
         let zone = self.roster.get(peer).and_then(|entry| entry.zone.as_ref());
