@@ -187,16 +187,15 @@ impl Members {
     }
 
     /// Like [`Self::has_active_peer`], but also counts a peer that may be about to connect: one that
-    /// is only suspected, or that has had no time to since this node started.
+    /// is only suspected, or any member just after a start. The stored roster may say that a member
+    /// is stopping, although it has restarted since.
     pub(in crate::controller) fn expects_active_peer(&self, now: MonoTime) -> bool {
-        let mut peers = self
-            .roster
-            .entries()
-            .filter(|it| it.node != self.local.node);
-        peers.any(|entry| {
-            let is_gone = self.is_down(entry.node) && self.is_view_settled(now);
-            entry.status.may_own_slots() && !is_gone
-        })
+        let is_active = |node| {
+            let entry = self.roster.get(node);
+            entry.is_some_and(|it| it.status.may_own_slots()) && !self.is_down(node)
+        };
+        self.others()
+            .any(|node| is_active(node) || !self.is_view_settled(now))
     }
 
     /// Whether `peer` is in this node's zone. A node without a zone shares it with nobody.
