@@ -91,19 +91,19 @@ enum Event {
 
 /// How the nodes are spread over zones.
 #[derive(Debug, Clone, Copy)]
-enum Layout {
-    NoZones,
-    EvenZones,
+enum Zones {
+    Absent,
+    Even,
     /// Machines 2 and 3 each have a zone to themselves, and all others share the third.
-    UnevenZones,
+    Uneven,
 }
 
 /// Without a `first_fault`, the seed chooses one.
 pub(crate) fn run(nodes: u8, has_zones: bool, first_fault: Option<LastingFault>) {
     let layout = if has_zones {
-        choose(&[Layout::EvenZones, Layout::UnevenZones, Layout::UnevenZones])
+        choose(&[Zones::Even, Zones::Uneven, Zones::Uneven])
     } else {
-        Layout::NoZones
+        Zones::Absent
     };
     let mut world = start(nodes, layout);
 
@@ -149,7 +149,7 @@ pub(crate) fn run(nodes: u8, has_zones: bool, first_fault: Option<LastingFault>)
     trial.expect_recovery();
 }
 
-fn start(nodes: u8, layout: Layout) -> World {
+fn start(nodes: u8, layout: Zones) -> World {
     let repairs_soon = random_bool(0.25);
     let policies = windows::policy_file() + availability::POLICIES;
     let world = World::start(nodes, &policies, move |options| {
@@ -159,9 +159,9 @@ fn start(nodes: u8, layout: Layout) -> World {
             options.cluster.repair_after = Duration::from_secs(10);
         }
         match layout {
-            Layout::NoZones => {}
-            Layout::EvenZones => zones::assign_zone(options),
-            Layout::UnevenZones => {
+            Zones::Absent => {}
+            Zones::Even => zones::assign_zone(options),
+            Zones::Uneven => {
                 let zone = match machine_at(options.listen) {
                     2 => "b",
                     3 => "c",
