@@ -49,7 +49,8 @@ const SLOW_ROUND: Duration = Duration::from_millis(25);
 /// A queue is draining if its delay is below this share of the previous one.
 const DRAINING_PERCENT: u32 = 75;
 
-/// Every round admits this many checks, so a few callers are never refused, however slow the node is.
+/// Every round admits at least this many checks, with or without a budget. So a few callers are never
+/// refused, however slow the node is.
 const MIN_BUDGET: usize = 192;
 
 /// A budget covers at least one in this many checks, even if refusing the rest takes all of the
@@ -126,6 +127,8 @@ pub(crate) struct LoadShedder {
     time_in_writes: WriteClock,
     round: Round,
     previous_delay: Duration,
+    /// The checks that would have met the target in the previous round.
+    previous_capacity: usize,
     /// Whether the latest two rounds were [slow](SLOW_ROUND).
     is_busy: bool,
     budget: Option<Budget>,
@@ -202,6 +205,7 @@ impl LoadShedder {
             time_in_writes,
             round: Round::default(),
             previous_delay: Duration::ZERO,
+            previous_capacity: 0,
             is_busy: false,
             budget: None,
         }
@@ -270,6 +274,7 @@ impl LoadShedder {
         }
         self.is_busy = delay > SLOW_ROUND && self.previous_delay > SLOW_ROUND;
         self.previous_delay = delay;
+        self.previous_capacity = scale(round.admitted(), delay);
         round.offered()
     }
 
@@ -283,7 +288,8 @@ impl LoadShedder {
         }
 
         let needs_budget = round.has_refused() || self.has_standing_queue(delay);
-        needs_budget.then(|| scale(round.admitted(), delay))
+        // The better of two rounds, because a pause may have held up the latest one.
+        needs_budget.then(|| scale(round.admitted(), delay).max(self.previous_capacity))
     }
 
     /// Whether `delay` is above the target, and will not go away by itself. Only such a queue is a
