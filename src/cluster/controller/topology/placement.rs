@@ -266,7 +266,9 @@ impl Placement {
         let desired_replicas = usize::from(self.desired_replicas);
         let history = members.roster().history();
         let in_a_hurry = nodes_in_a_hurry(members, consensus);
-        let (mut nodes, replaced) = self.ring_nodes(members, consensus, in_a_hurry.is_empty());
+        // An unfit node that is drained has no deadline.
+        let can_wait = !in_a_hurry.iter().any(|&node| is_stopping(node, members));
+        let (mut nodes, replaced) = self.ring_nodes(members, consensus, can_wait);
 
         // Only a lower replica count discards copies. So while too few nodes remain, those that are
         // draining keep their replicas, and failing that, those that should be replaced do.
@@ -420,8 +422,7 @@ fn placement_node(entry: &RosterEntry, members: &Members) -> PlacementNode {
     }
 }
 
-/// The draining nodes that cannot wait for paced moves or for a node that is down, because they
-/// are stopping or unfit.
+/// The draining nodes that cannot wait for paced moves, because they are stopping or unfit.
 fn nodes_in_a_hurry(members: &Members, consensus: &Consensus) -> Vec<NodeId> {
     let is_in_a_hurry = |entry: &&RosterEntry| {
         entry.status.is_draining()
@@ -431,6 +432,11 @@ fn nodes_in_a_hurry(members: &Members, consensus: &Consensus) -> Vec<NodeId> {
     };
     let in_a_hurry = members.roster().entries().filter(is_in_a_hurry);
     in_a_hurry.map(|entry| entry.node).collect()
+}
+
+fn is_stopping(node: NodeId, members: &Members) -> bool {
+    let entry = members.roster().get(node);
+    entry.is_some_and(|entry| entry.status.owner == OwnerEligibility::Stopping)
 }
 
 /// The nodes on the ring that are up, but should own no slots.
