@@ -103,7 +103,7 @@
 //!   Enforced by `Consensus::on_disconnected` and `InboundStreams::register`.
 //! - **R7** A node whose disk was wiped, damaged or restored gets a new id. A restarted node takes
 //!   no part until its peers have checked its [generation](crate::gossip::generations). Enforced by
-//!   `startup::join_cluster`, `PeerVerifier::admit` and `PeerAdmission::wait_until_checked`.
+//!   `startup::join_cluster`, `PeerVerifier::admit` and `PeerVerifier::wait_until_checked`.
 //! - **R8** A node that is no longer a replica may delete the slot's data, but never its acceptor
 //!   state.
 //!   Enforced by `Consensus::write_tombstone_if_obsolete`.
