@@ -10,9 +10,10 @@
 //! 4. All nodes return, and every slot must reach its targets.
 //!
 //! A node is *healthy* if it is running and has no lasting fault. A slot is *servable* if a majority
-//! of its replicas are healthy and have its data. That follows from the injected faults, the chosen
-//! configurations and the disks, whatever the nodes think of each other. A replica can lack the data
-//! because a move needs only a quorum of the new replicas (T6), and a fault may stop it there.
+//! of its replicas are healthy, and either have its data or can get it from a healthy owner. That
+//! follows from the injected faults, the chosen configurations and the disks, whatever the nodes
+//! think of each other. A replica can lack the data because a move needs only a quorum of the new
+//! replicas (T6), and a fault may stop it there.
 //!
 //! - **V1** Within [`FAILOVER_BOUND`], or [`SICKNESS_BOUND`] while a node is sick, every servable
 //!   slot is served promptly through every healthy node.
@@ -100,12 +101,12 @@ enum Zones {
 
 /// Without a `first_fault`, the seed chooses one.
 pub(crate) fn run(nodes: u8, has_zones: bool, first_fault: Option<LastingFault>) {
-    let layout = if has_zones {
+    let zones = if has_zones {
         choose(&[Zones::Even, Zones::Uneven, Zones::Uneven])
     } else {
         Zones::Absent
     };
-    let mut world = start(nodes, layout);
+    let mut world = start(nodes, zones);
 
     // A slow write puts its node's clock ahead of true time until the turn ends, so the invariants
     // would see grants expire early. Such a run records none, and only the first fault can be one.
@@ -129,7 +130,7 @@ pub(crate) fn run(nodes: u8, has_zones: bool, first_fault: Option<LastingFault>)
         story: Vec::new(),
         world,
     };
-    trial.record(format!("{nodes} nodes, {layout:?}, {:?}", trial.traffic));
+    trial.record(format!("{nodes} nodes, {zones:?}, {:?}", trial.traffic));
     trial.add_fault(first_fault);
     for _ in 0..random_range(1..=3) {
         // Otherwise the event comes before the nodes have noticed the previous one.
@@ -149,7 +150,7 @@ pub(crate) fn run(nodes: u8, has_zones: bool, first_fault: Option<LastingFault>)
     trial.expect_recovery();
 }
 
-fn start(nodes: u8, layout: Zones) -> World {
+fn start(nodes: u8, zones: Zones) -> World {
     let repairs_soon = random_bool(0.25);
     let policies = windows::policy_file() + availability::POLICIES;
     let world = World::start(nodes, &policies, move |options| {
@@ -158,7 +159,7 @@ fn start(nodes: u8, layout: Zones) -> World {
         if repairs_soon {
             options.cluster.repair_after = Duration::from_secs(10);
         }
-        match layout {
+        match zones {
             Zones::Absent => {}
             Zones::Even => zones::assign_zone(options),
             Zones::Uneven => {
@@ -173,7 +174,7 @@ fn start(nodes: u8, layout: Zones) -> World {
     });
     world.history().record_replicas(3, false);
     world.environment().max_disk_latency.set(2);
-    tracing::info!(nodes, ?layout, repairs_soon, "starting the workload");
+    tracing::info!(nodes, ?zones, repairs_soon, "starting the workload");
     world
 }
 
@@ -243,14 +244,21 @@ impl Trial {
     fn servable_slots(&self) -> BTreeSet<Slot> {
         let healthy = self.healthy();
         let is_servable = |&slot: &Slot| {
-            let has_copy = |node: NodeId| {
-                healthy.iter().any(|&id| {
-                    let disk = self.world.machine(id).disk().borrow();
-                    disk.node() == Some(node) && disk.synced_acceptor_state(slot).is_complete()
-                })
+            let Some(chosen) = self.world.chosen(slot) else {
+                return false;
             };
-            let chosen = self.world.chosen(slot);
-            chosen.is_some_and(|it| it.replicas.has_quorum(has_copy))
+            let healthy_disk = |node: NodeId| {
+                let mut disks = healthy
+                    .iter()
+                    .map(|&id| self.world.machine(id).disk().borrow());
+                disks.find(|disk| disk.node() == Some(node))
+            };
+            let is_healthy = |node| healthy_disk(node).is_some();
+            let has_copy = |node| {
+                healthy_disk(node).is_some_and(|it| it.synced_acceptor_state(slot).is_complete())
+            };
+            let owner_can_refill = has_copy(chosen.owner) && chosen.replicas.has_quorum(is_healthy);
+            chosen.replicas.has_quorum(has_copy) || owner_can_refill
         };
         Slot::all().filter(is_servable).collect()
     }
