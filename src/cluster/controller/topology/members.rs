@@ -39,6 +39,12 @@ impl DownTimer {
     }
 }
 
+/// Whether the reason is one that only a comparison with the peers shows. Only one node at a time
+/// is unfit for such a reason.
+pub(in crate::controller) const fn is_slowness(reason: UnfitReason) -> bool {
+    matches!(reason, UnfitReason::SlowDisk | UnfitReason::ShortOfCpu)
+}
+
 /// Membership state. Persisting the roster is left to the caller.
 pub(in crate::controller) struct Members {
     /// This node's roster entry as it should be. [`Members::publish_local`] puts it in the roster.
@@ -401,6 +407,15 @@ impl Members {
             .filter(|entry| !self.is_down(entry.node))
             .filter_map(|entry| Some((entry.node, entry.status.unfit_reason()?)))
             .collect()
+    }
+
+    /// Whether `node` has announced that it is unfit for being slow.
+    pub(in crate::controller) fn is_slow(&self, node: NodeId) -> bool {
+        let reason = self
+            .roster
+            .get(node)
+            .and_then(|it| it.status.unfit_reason());
+        reason.is_some_and(is_slowness)
     }
 
     /// Starts the downtime clock for nodes that SWIM has never seen, and so will never report as

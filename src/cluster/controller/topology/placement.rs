@@ -337,7 +337,8 @@ impl Placement {
     /// A slot moves only once all of its targets have its data. So unless the moves `can_wait`, a
     /// node that is down is replaced at once. Suppose that D is dead, and L stops while a slot on
     /// {A, D, L} waits to become {A, B, D}. That slot would be left without a quorum. D may yet be
-    /// alive, so it remains a member, and gets its place back when it returns.
+    /// alive, so it remains a member, and gets its place back when it returns. The same goes for a
+    /// slow node, which may never catch up with a busy slot.
     fn ring_nodes(
         &self,
         members: &Members,
@@ -349,9 +350,10 @@ impl Placement {
             let is_overdue = |down_for| {
                 should_replace(down_for, self.repair_after, || holds_slots(consensus, node))
             };
+            let holds_up_moves = members.is_down(node) || members.is_slow(node);
             self.desired_replicas > 1
                 && (members.has_successor(node)
-                    || (members.is_down(node) && !can_wait)
+                    || (holds_up_moves && !can_wait)
                     || members.down_for(node, now).is_some_and(is_overdue))
         };
         current_members(members)
@@ -450,13 +452,21 @@ fn nodes_handing_off(members: &Members) -> BTreeSet<NodeId> {
 }
 
 /// The slot's chosen replicas, with those first that are best kept: the owner, and then the others
-/// that are up.
+/// that are up and not slow.
 fn ranked_replicas(slot: Slot, members: &Members, consensus: &Consensus) -> Replicas {
     let Some(chosen) = consensus.chosen(slot) else {
         return Replicas::default();
     };
     let mut nodes = chosen.replicas.as_slice().to_vec();
-    nodes.sort_by_key(|&node| (members.is_down(node), node != chosen.owner, node));
+    nodes.sort_by_key(|&node| {
+        let is_follower = node != chosen.owner;
+        (
+            members.is_down(node),
+            members.is_slow(node),
+            is_follower,
+            node,
+        )
+    });
     Replicas::from_nodes(&nodes)
 }
 

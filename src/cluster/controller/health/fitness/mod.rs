@@ -36,6 +36,7 @@ use ratelimit_engine::ClockVerdict;
 
 use self::slowness::SlownessDetector;
 use self::workload::Workload;
+use crate::controller::topology::members::is_slowness;
 use crate::peer::frame::HealthReport;
 use crate::vitals::Stalls;
 
@@ -120,10 +121,6 @@ impl Observation {
 /// peers must have this much more, so that disks which fill up together cause no hand-offs.
 const fn disk_margin(space: DiskSpace) -> u64 {
     space.watermark_bytes / 4
-}
-
-const fn is_slowness(reason: UnfitReason) -> bool {
-    matches!(reason, UnfitReason::SlowDisk | UnfitReason::ShortOfCpu)
 }
 
 /// The verdict on this node, and the evidence that it rests on.
