@@ -403,12 +403,12 @@ impl Trial {
     /// Brings all nodes back. The placement must recover by itself.
     fn expect_recovery(mut self) {
         self.traffic.stop();
-        for (id, fault) in self.faults {
+        for (id, fault) in std::mem::take(&mut self.faults) {
             fault.apply(&mut self.world, id, false);
         }
-        for id in self.world.machines() {
-            self.world.start_node(id);
-        }
+        self.departed.clear();
+        // A node that a fault has caught while it was stopping exits only now.
+        self.finish_operations();
         self.world.settle();
     }
 }
