@@ -338,7 +338,7 @@ impl Placement {
     /// node that is down is replaced at once. Suppose that D is dead, and L stops while a slot on
     /// {A, D, L} waits to become {A, B, D}. That slot would be left without a quorum. D may yet be
     /// alive, so it remains a member, and gets its place back when it returns. The same goes for a
-    /// slow node, which may never catch up with a busy slot.
+    /// slow node, which may never catch up with a busy slot, unless it is needed for a quorum.
     fn ring_nodes(
         &self,
         members: &Members,
@@ -346,18 +346,22 @@ impl Placement {
         can_wait: bool,
     ) -> (Vec<PlacementNode>, Vec<PlacementNode>) {
         let now = clock::mono_now();
+        let eligible = || current_members(members).filter(|it| it.status.may_hold_replicas());
+        let running =
+            eligible().filter(|it| it.status.may_own_slots() && !members.is_down(it.node));
+        let can_spare_one = running.count() >= MIN_NODES_FOR_REPLICATION;
+
         let is_replaced = |node| {
             let is_overdue = |down_for| {
                 should_replace(down_for, self.repair_after, || holds_slots(consensus, node))
             };
-            let holds_up_moves = members.is_down(node) || members.is_slow(node);
+            let holds_up_moves = members.is_down(node) || (members.is_slow(node) && can_spare_one);
             self.desired_replicas > 1
                 && (members.has_successor(node)
                     || (holds_up_moves && !can_wait)
                     || members.down_for(node, now).is_some_and(is_overdue))
         };
-        current_members(members)
-            .filter(|entry| entry.status.may_hold_replicas())
+        eligible()
             .map(|entry| placement_node(entry, members))
             .partition(|node| !is_replaced(node.node))
     }
