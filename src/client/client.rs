@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_core::api::{
-    self, Admission, AtomicDecision, BoxFuture, Charge, Check, CheckCall, CheckOptions, Cursor,
-    DenialHints, Error, Key, KeyBackend, KeyCall, KeyTarget, Operation, Outcome, OverrideFilter,
-    Page, RateLimiter, Reservation, ReserveCall, ReserveOptions, Reserved, Stopwatch, UsageEntry,
+    self, Admission, AtomicDecision, Backend, BoxFuture, Charge, Check, CheckCall, CheckOptions,
+    Cursor, DenialHints, Error, Key, KeyBackend, KeyCall, KeyTarget, Operation, Outcome,
+    OverrideFilter, Page, RateLimiter, Reservation, ReserveCall, Stopwatch, UsageEntry,
     UsageFilter, UsageReport, WaitAllCall, WaitCall, to_request,
 };
 use ratelimit_core::decision::Decision;
@@ -186,11 +186,10 @@ impl Client {
     /// # Errors
     /// Those of [`Client::wait`] and [`Client::check_all`].
     pub fn wait_all<'a>(
-        &self,
+        &'a self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
     ) -> WaitAllCall<'a> {
-        let checks = checks.into_iter().map(Into::into).collect();
-        api::wait_all(Arc::new(self.clone()), self.options.timeout, checks)
+        RateLimiter::wait_all(self, checks)
     }
 
     /// Blocks `key` for all callers, as when the API that it stands for has answered 429. Returns
@@ -215,8 +214,7 @@ impl Client {
         key: impl Into<Key<'a>>,
         duration: Duration,
     ) -> KeyCall<'a, Duration> {
-        let key = KeyTarget::new(policy, key);
-        api::pause(self, self.options.timeout, key, duration)
+        RateLimiter::pause(self, policy, key, duration)
     }
 
     /// Decides many independent checks, and returns their results in the same order.
@@ -236,22 +234,11 @@ impl Client {
     /// # }
     /// ```
     #[must_use = "the results say which checks were allowed"]
-    pub async fn check_batch<'a>(
-        &self,
+    pub fn check_batch<'a>(
+        &'a self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
-    ) -> Vec<Result<Decision, Error>> {
-        let timer = self.driver.reporter().start_timer();
-        let checks: Vec<Check<'a>> = checks.into_iter().map(Into::into).collect();
-        let requests = checks.iter().map(to_request).collect();
-        let results = self
-            .driver
-            .batch(requests, CheckKind::Check, self.options)
-            .await;
-        checks
-            .iter()
-            .zip(results)
-            .map(|(check, result)| self.finish(Operation::Check, check, result, timer))
-            .collect()
+    ) -> BoxFuture<'a, Vec<Result<Decision, Error>>> {
+        RateLimiter::check_batch(self, checks)
     }
 
     /// Counts all of the checks if all are allowed, and none of them otherwise.
@@ -289,12 +276,11 @@ impl Client {
     /// # Cancel safety
     /// If the future is dropped after its first poll, the call completes in the background, so that
     /// still all of the checks are counted or none.
-    pub async fn check_all<'a>(
-        &self,
+    pub fn check_all<'a>(
+        &'a self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
-    ) -> Result<AtomicDecision, Error> {
-        let checks = checks.into_iter().map(Into::into).collect();
-        api::check_all(Arc::new(self.clone()), checks, self.options.timeout).await
+    ) -> BoxFuture<'a, Result<AtomicDecision, Error>> {
+        RateLimiter::check_all(self, checks)
     }
 
     /// Counts an estimate now, to be corrected when the actual cost is known. While it is open, the
@@ -386,12 +372,11 @@ impl Client {
     /// # Errors
     /// Those of [`Client::charge`], and [`Error::PartlyCharged`] if one charge fails while others
     /// may have been counted. Nothing is counted if a key is invalid.
-    pub async fn charge_all<'a>(
-        &self,
+    pub fn charge_all<'a>(
+        &'a self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
-    ) -> Result<Vec<Charge>, Error> {
-        let checks = checks.into_iter().map(Into::into).collect();
-        api::charge_all(Arc::new(self.clone()), checks, self.options.timeout).await
+    ) -> BoxFuture<'a, Result<Vec<Charge>, Error>> {
+        RateLimiter::charge_all(self, checks)
     }
 
     /// Stops renewing a reservation, and returns its token. Until the time to live has passed, any
@@ -482,7 +467,7 @@ impl Client {
         policy: &'a str,
         key: impl Into<Key<'a>>,
     ) -> KeyCall<'a, UsageReport> {
-        api::usage(self, self.options.timeout, KeyTarget::new(policy, key))
+        RateLimiter::usage(self, policy, key)
     }
 
     /// Refunds the permits of a [`Decision::grant`]. Returns how many were refunded, which is 0 if
@@ -504,12 +489,7 @@ impl Client {
     /// A refund is not idempotent, so it is sent at most once. If [`Error::may_have_counted`] is
     /// true, it may have been applied and must not be repeated.
     pub fn refund<'a>(&'a self, policy: &'a str, key: &'a str, grant: Grant) -> KeyCall<'a, u64> {
-        api::refund(
-            self,
-            self.options.timeout,
-            KeyTarget::new(policy, key),
-            grant,
-        )
+        RateLimiter::refund(self, policy, key, grant)
     }
 
     /// Clears the counts of `key` under `policy`, drops its open reservations, and lifts its
@@ -527,7 +507,7 @@ impl Client {
     /// and changes nothing, if the key's whole slot is quarantined. The message says for how long,
     /// as does the `retry_after` of a [`Client::peek`].
     pub fn reset<'a>(&'a self, policy: &'a str, key: impl Into<Key<'a>>) -> KeyCall<'a, ()> {
-        api::reset(self, self.options.timeout, KeyTarget::new(policy, key))
+        RateLimiter::reset(self, policy, key)
     }
 
     /// Changes the named fields of one [layer](OverrideLayer) of `key`, under a configured policy.
@@ -842,59 +822,31 @@ impl RateLimiter for Client {
         true
     }
 
-    fn check_all<'a>(
-        &'a self,
-        checks: Vec<Check<'a>>,
-    ) -> BoxFuture<'a, Result<AtomicDecision, Error>> {
-        Box::pin(Self::check_all(self, checks))
-    }
-
     fn admit<'a>(&'a self, checks: Vec<Check<'a>>) -> BoxFuture<'a, Result<Admission, Error>> {
         Box::pin(async move { self.admit_checks(&checks).await })
     }
 
-    fn open_reservation<'a>(
-        &'a self,
-        checks: Vec<Check<'a>>,
-        options: ReserveOptions<'a>,
-    ) -> BoxFuture<'a, Result<Reserved<AtomicDecision>, Error>> {
-        let backend = Arc::new(self.clone());
-        Box::pin(api::reserve(backend, self.options.timeout, checks, options))
-    }
-
-    fn charge_all<'a>(
-        &'a self,
-        checks: Vec<Check<'a>>,
-    ) -> BoxFuture<'a, Result<Vec<Charge>, Error>> {
-        Box::pin(Self::charge_all(self, checks))
-    }
-
-    fn usage<'a>(
-        &'a self,
-        policy: &'a str,
-        key: &'a str,
-    ) -> BoxFuture<'a, Result<UsageReport, Error>> {
-        Self::usage(self, policy, key).into_future()
-    }
-
-    fn refund<'a>(
-        &'a self,
-        policy: &'a str,
-        key: &'a str,
-        grant: Grant,
-    ) -> BoxFuture<'a, Result<u64, Error>> {
-        Self::refund(self, policy, key, grant).into_future()
-    }
-
-    fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> BoxFuture<'a, Result<(), Error>> {
-        Self::reset(self, policy, key).into_future()
-    }
-
-    fn check_batch<'a>(
+    fn decide_each<'a>(
         &'a self,
         checks: Vec<Check<'a>>,
     ) -> BoxFuture<'a, Vec<Result<Decision, Error>>> {
-        Box::pin(Self::check_batch(self, checks))
+        Box::pin(async move {
+            let timer = self.driver.reporter().start_timer();
+            let requests = checks.iter().map(to_request).collect();
+            let results = self
+                .driver
+                .batch(requests, CheckKind::Check, self.options)
+                .await;
+            checks
+                .iter()
+                .zip(results)
+                .map(|(check, result)| self.finish(Operation::Check, check, result, timer))
+                .collect()
+        })
+    }
+
+    fn backend(&self) -> Option<Backend> {
+        Some(api::new_backend(self.clone(), self.options.timeout))
     }
 }
 

@@ -8,6 +8,8 @@
 //! | Check, wait, reserve and charge | [`Client`] |
 //! | Limit the requests of an axum, tonic or hyper service | [`RateLimitLayer`] |
 //! | Limit by IP address or by a header | [`AddressKey`], [`HeaderKey`] |
+//! | Choose the response to a rejected request | [`RateLimitLayer::on_rejection`] |
+//! | Refund a request, or keep its permit, in a handler | [`Admitted`] |
 //! | Write code that can be tested without a node | [`RateLimiter`] |
 //! | Give one key other limits, or block it | [`Client::set_override`] |
 //! | Inspect and control the cluster | [`admin`] |
@@ -49,7 +51,9 @@ mod topology;
 pub use builder::ClientBuilder;
 pub use client::Client;
 pub use layer::address::AddressKey;
+pub use layer::admitted::Admitted;
 pub use layer::key::{GlobalKey, HeaderKey, KeyExtractor};
+pub use layer::rejection::{Rejection, RejectionCause};
 pub use layer::service::RateLimitLayer;
 pub use options::{OnUnavailable, RetryPolicy, Routing};
 pub use ratelimit_core::api::{
@@ -66,9 +70,9 @@ pub use ratelimit_transport::tls::Credentials;
 /// implementation of [`RateLimiter`] needs. An application rarely has to name these.
 pub mod call {
     pub use ratelimit_core::api::{
-        Admission, BoxFuture, CheckCall, CheckFuture, CheckOptions, DEFAULT_MAX_HOLD,
-        DEFAULT_RESERVATION_TTL, Key, KeyCall, MAX_ATOMIC_CHECKS, ReserveCall, ReserveOptions,
-        WaitAllCall, WaitCall,
+        Admission, Backend, BoxFuture, CheckCall, CheckFuture, CheckOptions, DEFAULT_MAX_HOLD,
+        DEFAULT_RESERVATION_TTL, Key, KeyCall, MAX_ATOMIC_CHECKS, ReserveCall, WaitAllCall,
+        WaitCall,
     };
     pub use ratelimit_core::types::MAX_KEY_BYTES;
 }

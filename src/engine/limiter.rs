@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 use ratelimit_config::{AfterPowerLoss, StorageConfig, WaitersConfig};
 use ratelimit_core::api;
 use ratelimit_core::api::{
-    Admission, AtomicDecision, BoxFuture, Charge, Check, CheckCall, CheckOptions, Cursor,
+    Admission, AtomicDecision, Backend, BoxFuture, Charge, Check, CheckCall, CheckOptions, Cursor,
     DenialHints, Error, Key, KeyBackend, KeyCall, KeyTarget, OverrideFilter, Page, RateLimiter,
-    ReserveCall, ReserveOptions, Reserved, Stopwatch, UsageEntry, UsageFilter, UsageReport,
-    WaitAllCall, WaitCall, to_request,
+    ReserveCall, Stopwatch, UsageEntry, UsageFilter, UsageReport, WaitAllCall, WaitCall,
+    to_request,
 };
 use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::{
@@ -204,11 +204,10 @@ impl Limiter {
 
     /// Like [`Limiter::wait`], until all of `checks` are allowed together. See `Client::wait_all`.
     pub fn wait_all<'a>(
-        &self,
+        &'a self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
     ) -> WaitAllCall<'a> {
-        let checks = checks.into_iter().map(Into::into).collect();
-        api::wait_all(Arc::new(self.clone()), NO_TIMEOUT, checks)
+        RateLimiter::wait_all(self, checks)
     }
 
     /// Blocks `key` for `duration`, and returns how long this pause lasts. Waiters keep their
@@ -222,43 +221,16 @@ impl Limiter {
         key: impl Into<Key<'a>>,
         duration: Duration,
     ) -> KeyCall<'a, Duration> {
-        api::pause(self, NO_TIMEOUT, KeyTarget::new(policy, key), duration)
+        RateLimiter::pause(self, policy, key, duration)
     }
 
     /// Decides several checks independently, and returns their results in order. This is several
     /// times faster than one call per check.
-    pub async fn check_batch<'a>(
-        &self,
+    pub fn check_batch<'a>(
+        &'a self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
-    ) -> Vec<Result<Decision, Error>> {
-        let checks: Vec<Check<'a>> = checks.into_iter().map(Into::into).collect();
-        // Keys that the application has held for a while are probably not in the CPU cache.
-        for check in &checks {
-            prefetch_str(check.key());
-        }
-        let mut requests = Vec::with_capacity(checks.len());
-        let mut invalid = Vec::new();
-        for (index, check) in checks.iter().enumerate() {
-            match to_request(check) {
-                Ok(request) => requests.push(request),
-                Err(error) => invalid.push((index, error)),
-            }
-        }
-
-        let decisions = self.decide_requests(&requests, CheckMode::Consume).await;
-        let mut results: Vec<_> = decisions
-            .iter()
-            .zip(&requests)
-            .map(|(result, request)| match result {
-                Ok(decision) => Ok(decision.decision(request.cost)),
-                Err(error) => Err(error.clone().into()),
-            })
-            .collect();
-        // In ascending order, so that each error ends up at the index of its check.
-        for (index, error) in invalid {
-            results.insert(index, Err(error));
-        }
-        results
+    ) -> BoxFuture<'a, Vec<Result<Decision, Error>>> {
+        RateLimiter::check_batch(self, checks)
     }
 
     /// Counts all of `checks` or none of them. See
@@ -266,12 +238,11 @@ impl Limiter {
     ///
     /// # Errors
     /// If a check fails, or there are too many.
-    pub async fn check_all<'a>(
-        &self,
+    pub fn check_all<'a>(
+        &'a self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
-    ) -> Result<AtomicDecision, Error> {
-        let checks = checks.into_iter().map(Into::into).collect();
-        api::check_all(Arc::new(self.clone()), checks, NO_TIMEOUT).await
+    ) -> BoxFuture<'a, Result<AtomicDecision, Error>> {
+        RateLimiter::check_all(self, checks)
     }
 
     /// Counts `estimate` now, for work whose cost is known only afterwards. See
@@ -299,12 +270,11 @@ impl Limiter {
     ///
     /// # Errors
     /// If a charge fails, or there are too many.
-    pub async fn charge_all<'a>(
-        &self,
+    pub fn charge_all<'a>(
+        &'a self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
-    ) -> Result<Vec<Charge>, Error> {
-        let checks = checks.into_iter().map(Into::into).collect();
-        api::charge_all(Arc::new(self.clone()), checks, NO_TIMEOUT).await
+    ) -> BoxFuture<'a, Result<Vec<Charge>, Error>> {
+        RateLimiter::charge_all(self, checks)
     }
 
     /// Returns the key's usage of each of the policy's limits, and counts nothing. See
@@ -314,7 +284,7 @@ impl Limiter {
         policy: &'a str,
         key: impl Into<Key<'a>>,
     ) -> KeyCall<'a, UsageReport> {
-        api::usage(self, NO_TIMEOUT, KeyTarget::new(policy, key))
+        RateLimiter::usage(self, policy, key)
     }
 
     /// Refunds a [`Decision::grant`] that is still inside its window, and returns the number of
@@ -324,7 +294,7 @@ impl Limiter {
     /// If [`Error::may_have_counted`] is true, the refund may have been applied and must not be
     /// repeated.
     pub fn refund<'a>(&'a self, policy: &'a str, key: &'a str, grant: Grant) -> KeyCall<'a, u64> {
-        api::refund(self, NO_TIMEOUT, KeyTarget::new(policy, key), grant)
+        RateLimiter::refund(self, policy, key, grant)
     }
 
     /// Clears all counts of `key` under `policy`.
@@ -333,7 +303,7 @@ impl Limiter {
     /// [`WireError::CommandRefused`] if the limiter is quarantined, so that the key would stay
     /// denied.
     pub fn reset<'a>(&'a self, policy: &'a str, key: impl Into<Key<'a>>) -> KeyCall<'a, ()> {
-        api::reset(self, NO_TIMEOUT, KeyTarget::new(policy, key))
+        RateLimiter::reset(self, policy, key)
     }
 
     /// Changes the named fields of one layer of `key`, and returns once that is synced to disk. See
@@ -556,18 +526,43 @@ impl RateLimiter for Limiter {
         })
     }
 
-    fn check_batch<'a>(
+    fn decide_each<'a>(
         &'a self,
         checks: Vec<Check<'a>>,
     ) -> BoxFuture<'a, Vec<Result<Decision, Error>>> {
-        Box::pin(Self::check_batch(self, checks))
+        Box::pin(async move {
+            // Keys that the application has held for a while are probably not in the CPU cache.
+            for check in &checks {
+                prefetch_str(check.key());
+            }
+            let mut requests = Vec::with_capacity(checks.len());
+            let mut invalid = Vec::new();
+            for (index, check) in checks.iter().enumerate() {
+                match to_request(check) {
+                    Ok(request) => requests.push(request),
+                    Err(error) => invalid.push((index, error)),
+                }
+            }
+
+            let decisions = self.decide_requests(&requests, CheckMode::Consume).await;
+            let mut results: Vec<_> = decisions
+                .iter()
+                .zip(&requests)
+                .map(|(result, request)| match result {
+                    Ok(decision) => Ok(decision.decision(request.cost)),
+                    Err(error) => Err(error.clone().into()),
+                })
+                .collect();
+            // In ascending order, so that each error ends up at the index of its check.
+            for (index, error) in invalid {
+                results.insert(index, Err(error));
+            }
+            results
+        })
     }
 
-    fn check_all<'a>(
-        &'a self,
-        checks: Vec<Check<'a>>,
-    ) -> BoxFuture<'a, Result<AtomicDecision, Error>> {
-        Box::pin(Self::check_all(self, checks))
+    fn backend(&self) -> Option<Backend> {
+        Some(api::new_backend(self.clone(), NO_TIMEOUT))
     }
 
     fn admit<'a>(&'a self, checks: Vec<Check<'a>>) -> BoxFuture<'a, Result<Admission, Error>> {
@@ -585,43 +580,6 @@ impl RateLimiter for Limiter {
             )
             .await
         })
-    }
-
-    fn open_reservation<'a>(
-        &'a self,
-        checks: Vec<Check<'a>>,
-        options: ReserveOptions<'a>,
-    ) -> BoxFuture<'a, Result<Reserved<AtomicDecision>, Error>> {
-        let backend = Arc::new(self.clone());
-        Box::pin(api::reserve(backend, NO_TIMEOUT, checks, options))
-    }
-
-    fn charge_all<'a>(
-        &'a self,
-        checks: Vec<Check<'a>>,
-    ) -> BoxFuture<'a, Result<Vec<Charge>, Error>> {
-        Box::pin(Self::charge_all(self, checks))
-    }
-
-    fn usage<'a>(
-        &'a self,
-        policy: &'a str,
-        key: &'a str,
-    ) -> BoxFuture<'a, Result<UsageReport, Error>> {
-        Self::usage(self, policy, key).into_future()
-    }
-
-    fn refund<'a>(
-        &'a self,
-        policy: &'a str,
-        key: &'a str,
-        grant: Grant,
-    ) -> BoxFuture<'a, Result<u64, Error>> {
-        Self::refund(self, policy, key, grant).into_future()
-    }
-
-    fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> BoxFuture<'a, Result<(), Error>> {
-        Self::reset(self, policy, key).into_future()
     }
 }
 

@@ -19,11 +19,16 @@ use super::key::KeyExtractor;
 /// ```no_run
 /// use std::net::SocketAddr;
 ///
+/// use axum::extract::ConnectInfo;
 /// use ratelimit_client::{AddressKey, Client, RateLimitLayer};
 ///
 /// # async fn example(client: Client, app: axum::Router, listener: tokio::net::TcpListener)
 /// # -> Result<(), Box<dyn std::error::Error>> {
-/// let address = AddressKey::axum().trusted_proxies(["10.0.0.0/8".parse()?]);
+/// let address = AddressKey::new(|request| {
+///     let peer: &ConnectInfo<SocketAddr> = request.extensions.get()?;
+///     Some(peer.ip())
+/// });
+/// let address = address.trusted_proxies(["10.0.0.0/8".parse()?]);
 /// let app = app.layer(RateLimitLayer::new(client, "per-address", address));
 /// axum::serve(listener, app.into_make_service_with_connect_info::<SocketAddr>()).await?;
 /// # Ok(()) }
@@ -35,42 +40,14 @@ pub struct AddressKey {
 }
 
 impl AddressKey {
-    /// Reads the connection's address from axum's `ConnectInfo<SocketAddr>`. It needs the Cargo
-    /// feature `axum`, which is on by default.
+    /// Reads the connection's address with `peer`. If that returns `None`, the request has no key,
+    /// and the first time an error is logged.
     ///
-    /// Serve the application with `into_make_service_with_connect_info::<SocketAddr>()`. Otherwise
-    /// every request gets 400, and an error is logged. A test that calls the router directly can
-    /// insert a `ConnectInfo` into each request's extensions, or add axum's layer `MockConnectInfo`.
-    #[cfg(feature = "axum")]
-    pub fn axum() -> Self {
-        use std::net::SocketAddr;
-
-        use axum::extract::connect_info::{ConnectInfo, MockConnectInfo};
-
-        Self::new(|request| {
-            let extensions = &request.extensions;
-            let peer = match extensions.get::<ConnectInfo<SocketAddr>>() {
-                Some(real) => real.0,
-                None => extensions.get::<MockConnectInfo<SocketAddr>>()?.0,
-            };
-            Some(peer.ip())
-        })
-    }
-
-    /// Reads the connection's address from tonic's `TcpConnectInfo`. It needs the Cargo feature
-    /// `tonic`.
-    #[cfg(feature = "tonic")]
-    pub fn tonic() -> Self {
-        use tonic::transport::server::TcpConnectInfo;
-
-        Self::new(|request| {
-            let peer: &TcpConnectInfo = request.extensions.get()?;
-            Some(peer.remote_addr()?.ip())
-        })
-    }
-
-    /// Reads the connection's address with `peer`, for any other server. If that returns `None`,
-    /// the request gets 400.
+    /// | server | where `peer` finds the address |
+    /// |---|---|
+    /// | axum | The extension `ConnectInfo<SocketAddr>`, if you serve the application with `into_make_service_with_connect_info::<SocketAddr>()` |
+    /// | tonic | `remote_addr()` of the extension `TcpConnectInfo`, or with TLS of `TlsConnectInfo<TcpConnectInfo>` |
+    /// | hyper | An extension that you insert after `accept` |
     pub fn new(peer: fn(&Parts) -> Option<IpAddr>) -> Self {
         Self {
             peer,

@@ -1,84 +1,113 @@
 //! The body of a response, which holds its request's concurrency permits until it ends.
 
+use std::error::Error;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::{fmt, mem};
 
-use bytes::Buf;
+use bytes::Bytes;
 use http::Response;
 use http::header::CONTENT_LENGTH;
 use http_body::{Body, Frame, SizeHint};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Either};
 use pin_project_lite::pin_project;
-use ratelimit_core::api::{Admission, BoxFuture};
+use ratelimit_core::api::BoxFuture;
+
+use super::admitted::Admitted;
+
+pub(super) type BoxError = Box<dyn Error + Send + Sync>;
+
+/// The body of a rejection. It has a type of its own, because a service's type of body may be unable
+/// to hold a message, as hyper's `Incoming` is.
+pub(super) type RejectionBody = UnsyncBoxBody<Bytes, BoxError>;
+
+type NextFrame = Option<Result<Frame<Bytes>, BoxError>>;
+
+pub(super) fn box_body<B>(body: B) -> RejectionBody
+where
+    B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+{
+    body.map_err(Into::into).boxed_unsync()
+}
 
 pin_project! {
-    /// The body of a response that has passed through [`RateLimitLayer`](crate::RateLimitLayer).
+    /// The body of a response from [`RateLimitLayer`](crate::RateLimitLayer): that of the inner
+    /// service, or that of a rejection.
     ///
     /// It releases the request's concurrency permits before it yields its last frame, so that the
     /// caller's next request finds them free. That frame waits one round trip, or in an outage up
     /// to the client's timeout. If the body is dropped earlier, as when the caller hangs up, a
     /// `Client` releases the permits in the background, and an in-memory `Limiter` at once.
-    pub struct ResponseBody<B: Body> {
+    pub struct ResponseBody<B> {
         #[pin]
-        inner: B,
-        permits: Permits<B>,
+        inner: Either<B, RejectionBody>,
+        permits: Permits,
     }
 }
 
-enum Permits<B: Body> {
+enum Permits {
     None,
     Held {
-        admission: Box<Admission>,
+        admitted: Admitted,
         /// What is left of `Content-Length`. A server stops polling once it has sent that much.
         bytes_left: Option<u64>,
     },
     Releasing {
         release: BoxFuture<'static, ()>,
-        last: Option<Result<Frame<B::Data>, B::Error>>,
+        last: NextFrame,
     },
 }
 
-impl<B: Body> ResponseBody<B> {
+impl<B> ResponseBody<B> {
     /// Wraps the body of a request that holds no permits.
     pub(super) const fn new(inner: B) -> Self {
         Self {
-            inner,
+            inner: Either::Left(inner),
             permits: Permits::None,
         }
     }
 
-    /// Gives the permits of `admission` to the body, or releases them if no body will be sent.
+    pub(super) const fn of_rejection(body: RejectionBody) -> Self {
+        Self {
+            inner: Either::Right(body),
+            permits: Permits::None,
+        }
+    }
+}
+
+impl<B: Body> ResponseBody<B> {
+    /// Gives the request's permits to the body, or releases them if no body will be sent.
     pub(super) async fn hold(
         response: Response<B>,
-        admission: Admission,
+        admitted: Admitted,
         is_head_request: bool,
     ) -> Response<Self> {
-        if !admission.holds_permit() {
+        if !admitted.holds_permit() {
             return response.map(Self::new);
         }
 
         let length = response.headers().get(CONTENT_LENGTH);
         let bytes_left = length.and_then(|value| value.to_str().ok()?.parse().ok());
         if is_head_request || bytes_left == Some(0) || response.body().is_end_stream() {
-            admission.release().await;
+            admitted.release().await;
             return response.map(Self::new);
         }
-        let permits = Permits::Held {
-            admission: Box::new(admission),
-            bytes_left,
-        };
-        response.map(|inner| Self { inner, permits })
+        response.map(|inner| Self {
+            inner: Either::Left(inner),
+            permits: Permits::Held {
+                admitted,
+                bytes_left,
+            },
+        })
     }
 }
 
-impl<B: Body> Body for ResponseBody<B> {
-    type Data = B::Data;
-    type Error = B::Error;
+impl<B: Body<Data = Bytes, Error: Into<BoxError>>> Body for ResponseBody<B> {
+    type Data = Bytes;
+    type Error = BoxError;
 
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<NextFrame> {
         let mut this = self.project();
         if let Permits::Held { bytes_left, .. } = this.permits {
             let next = ready!(this.inner.as_mut().poll_frame(cx));
@@ -113,39 +142,31 @@ impl<B: Body> Body for ResponseBody<B> {
     }
 }
 
-impl<B: Body> Permits<B> {
-    fn start_release(&mut self, last: Option<Result<Frame<B::Data>, B::Error>>) {
-        let Self::Held { admission, .. } = mem::replace(self, Self::None) else {
+impl Permits {
+    fn start_release(&mut self, last: NextFrame) {
+        let Self::Held { admitted, .. } = mem::replace(self, Self::None) else {
             unreachable!("only held permits are released");
         };
-        let release = Box::pin(admission.release());
+        let release = Box::pin(admitted.release());
         *self = Self::Releasing { release, last };
     }
 }
 
 /// Returns `None` unless `frame` is data.
-fn data_length<D: Buf, E>(frame: Option<&Result<Frame<D>, E>>) -> Option<u64> {
+fn data_length(frame: Option<&Result<Frame<Bytes>, BoxError>>) -> Option<u64> {
     let data = frame?.as_ref().ok()?.data_ref()?;
-    Some(data.remaining() as u64)
+    Some(data.len() as u64)
 }
 
-impl<B: Body + Default> Default for ResponseBody<B> {
+/// Some outer layers need this for responses of their own, such as one to a CORS preflight.
+impl<B: Default> Default for ResponseBody<B> {
     fn default() -> Self {
         Self::new(B::default())
     }
 }
 
-/// An outer `RateLimitLayer` needs this for its messages.
-impl<B: Body + From<String>> From<String> for ResponseBody<B> {
-    fn from(text: String) -> Self {
-        Self::new(text.into())
-    }
-}
-
-impl<B: Body + fmt::Debug> fmt::Debug for ResponseBody<B> {
+impl<B> fmt::Debug for ResponseBody<B> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ResponseBody")
-            .field("inner", &self.inner)
-            .finish_non_exhaustive()
+        f.debug_struct("ResponseBody").finish_non_exhaustive()
     }
 }

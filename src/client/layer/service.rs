@@ -1,50 +1,44 @@
 //! Tower middleware that checks each HTTP request before it is served.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
+use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, Request, Response};
 use http_body::Body;
-use ratelimit_core::api::{Admission, BoxFuture, Check, Error, RateLimiter};
+use ratelimit_core::api::{Admission, BoxFuture, Error, RateLimiter};
 use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::Limits;
-use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::KeyError;
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::body::ResponseBody;
-use super::denial::{DefaultDenial, Denial, DenialResponse, Rejection};
+use super::admitted::{Admitted, Target};
+use super::body::{BoxError, RejectionBody, ResponseBody, box_body};
 use super::headers::{
     BlockedRequest, MIN_RETRY_AFTER, add_quota_headers, add_retry_after, retry_after,
 };
 use super::key::KeyExtractor;
+use super::rejection::{Protocol, Rejection, RejectionCause};
 use crate::reporter::FailureLog;
-
-const INVALID_INPUT_MESSAGE: &str = "The rate limit key or cost is missing or invalid. \
-    Send the API key or other identifier that this service expects, or a smaller request.";
 
 /// A tower layer that rate limits the requests of an HTTP or gRPC service (axum, tonic, hyper).
 ///
 /// An allowed request is passed to the inner service, and its response gets the headers `RateLimit`
-/// and `RateLimit-Policy` (IETF draft 10), in addition to those of other layers. The layer responds
-/// to other requests itself:
+/// and `RateLimit-Policy` (IETF draft 10), in addition to those of other layers. Its handler
+/// finds an [`Admitted`] in the request's extensions. The layer responds to other requests itself:
 ///
-/// | result | HTTP | gRPC |
+/// | result | response | with [`grpc`](Self::grpc) |
 /// |---|---|---|
-/// | denied | 429, with a [message](Denial), the same headers and `Retry-After` | `RESOURCE_EXHAUSTED` |
+/// | denied | 429, with a [message](Rejection), the same headers and `Retry-After` | `RESOURCE_EXHAUSTED` |
 /// | the key is missing, empty or longer than 256 bytes | 400 | `INVALID_ARGUMENT` |
 /// | the cost exceeds the limit | 400 | `INVALID_ARGUMENT` |
 /// | an outage, or the nodes have no room for the key | 503, with `Retry-After` | `UNAVAILABLE` |
 /// | the policy is unknown, or a certificate is rejected | 500 | `INTERNAL` |
 ///
-/// The default 429 needs a type of body that can be made from a string, as axum's can. With another,
-/// such as tonic's, add `.on_denied(|denial| denial.empty_response())`.
+/// To send other responses, use [`on_rejection`](Self::on_rejection).
 ///
 /// **To fail open**, set both the policy's `on_failure` and the client's
 /// [`on_unavailable`](crate::ClientBuilder::on_unavailable) to allow. Degraded decisions get no
@@ -74,13 +68,15 @@ const INVALID_INPUT_MESSAGE: &str = "The rate limit key or cost is missing or in
 /// is cancelled. The request stays counted under the policy's other limits, while one that is denied
 /// counts under none. A caller that stops reading keeps its permit for as long as it stays connected.
 ///
-/// Work that outlives the response, such as a spawned task or a WebSocket, holds no permit. And if an
-/// outage outlasts the permit, the response continues without it. For such work, make a
-/// [reservation](crate::Client::reserve) in the handler.
-pub struct RateLimitLayer<D = DefaultDenial> {
+/// Work that can outlive the response, such as a spawned task or a WebSocket, holds the permit only
+/// if you give it the request's [`Admitted`]. If an outage outlasts the permit, the work continues
+/// without it. To stop the work instead, make a [reservation](crate::Client::reserve) in the handler.
+#[derive(Clone)]
+pub struct RateLimitLayer {
     config: Arc<LayerConfig>,
-    on_denied: Arc<D>,
 }
+
+type RejectionFn = Arc<dyn Fn(&Rejection<'_>) -> Response<RejectionBody> + Send + Sync>;
 
 type RequestFn<T> = Arc<dyn Fn(&Parts) -> T + Send + Sync>;
 
@@ -89,13 +85,15 @@ struct LayerConfig {
     limiter: Arc<dyn RateLimiter>,
     key: Arc<dyn KeyExtractor>,
     default_policy: String,
-    policy: RequestFn<Option<&'static str>>,
+    policy: RequestFn<Option<String>>,
     /// The policy and key of each further check.
     also: Vec<(String, Arc<dyn KeyExtractor>)>,
     cost: RequestFn<u64>,
     skip: RequestFn<bool>,
     limits: RequestFn<Option<Limits>>,
     sends_headers: bool,
+    protocol: Protocol,
+    on_rejection: RejectionFn,
     /// `None` if the limiter has a log of its own.
     log: Option<Arc<FailureLog>>,
 }
@@ -119,14 +117,13 @@ impl RateLimitLayer {
                 skip: Arc::new(|_| false),
                 limits: Arc::new(|_| None),
                 sends_headers: true,
+                protocol: Protocol::Http,
+                on_rejection: Arc::new(|rejection| rejection.response().map(box_body)),
                 log,
             }),
-            on_denied: Arc::new(DefaultDenial),
         }
     }
-}
 
-impl<D> RateLimitLayer<D> {
     /// Also checks each request's `key` under `policy`. A request is counted under all of the
     /// layer's policies or none, as by [`Client::check_all`](crate::Client::check_all), and needs
     /// all of their keys.
@@ -146,11 +143,14 @@ impl<D> RateLimitLayer<D> {
 
     /// Chooses the policy of each request. `None` selects the one given to [`RateLimitLayer::new`].
     /// Policies added with [`RateLimitLayer::also`] are not affected.
+    ///
+    /// Derive the name from something that the end user cannot choose, such as a verified plan.
     #[must_use]
-    pub fn policy(
+    pub fn policy<P: Into<String>>(
         mut self,
-        policy: impl Fn(&Parts) -> Option<&'static str> + Send + Sync + 'static,
+        policy: impl Fn(&Parts) -> Option<P> + Send + Sync + 'static,
     ) -> Self {
+        let policy = move |request: &Parts| policy(request).map(Into::into);
         Arc::make_mut(&mut self.config).policy = Arc::new(policy);
         self
     }
@@ -186,75 +186,55 @@ impl<D> RateLimitLayer<D> {
         self
     }
 
-    /// Builds the response to a denied request, including its status. The layer adds the
-    /// `RateLimit` headers, and `Retry-After` unless the response has one. To log a denial and
-    /// still send the default 429, return [`Denial::response`]. With a hook, a 400 has no body.
+    /// Makes the default responses gRPC statuses, for a tonic server. Without this, a gRPC client
+    /// reports a denial as `UNAVAILABLE`.
+    ///
+    /// Such a response has the HTTP status 200, whatever the request is. So do not use this for a
+    /// service whose HTTP status a proxy takes as permission, as with nginx's `auth_request`.
     #[must_use]
-    pub fn on_denied<B, F>(self, respond: F) -> RateLimitLayer<F>
+    pub fn grpc(mut self) -> Self {
+        Arc::make_mut(&mut self.config).protocol = Protocol::Grpc;
+        self
+    }
+
+    /// Builds the response to every rejected request, including its status. To keep the default for
+    /// some [causes](RejectionCause), return [`Rejection::response`].
+    ///
+    /// The layer then adds the `RateLimit` headers to a denial. It adds `Retry-After` to a denial or
+    /// an outage, unless the response has that header.
+    ///
+    /// ```
+    /// use axum::Json;
+    /// use axum::http::{StatusCode, header::AUTHORIZATION};
+    /// use axum::response::IntoResponse;
+    /// use ratelimit_client::{Client, HeaderKey, RateLimitLayer, RejectionCause};
+    ///
+    /// # fn example(client: Client) {
+    /// let layer = RateLimitLayer::new(client, "api", HeaderKey::new(AUTHORIZATION))
+    ///     .on_rejection(|rejection| match rejection.cause {
+    ///         RejectionCause::MissingKey { .. } => StatusCode::UNAUTHORIZED.into_response(),
+    ///         RejectionCause::Denied { .. } => {
+    ///             (rejection.status(), Json(rejection.to_string())).into_response()
+    ///         }
+    ///         _ => rejection.response().into_response(),
+    ///     });
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn on_rejection<B>(
+        mut self,
+        respond: impl Fn(&Rejection<'_>) -> Response<B> + Send + Sync + 'static,
+    ) -> Self
     where
-        F: Fn(&Denial<'_>) -> Response<B> + Send + Sync + 'static,
+        B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
-        RateLimitLayer {
-            config: self.config,
-            on_denied: Arc::new(respond),
-        }
+        let respond = move |rejection: &Rejection<'_>| respond(rejection).map(box_body);
+        Arc::make_mut(&mut self.config).on_rejection = Arc::new(respond);
+        self
     }
 }
 
-impl<D> RateLimitLayer<D> {
-    fn deny<B: Default>(&self, request: &Parts, policy: &str, decisions: &[Decision]) -> Response<B>
-    where
-        D: DenialResponse<B>,
-    {
-        // A degraded denial is an outage, and must not look like an exceeded limit.
-        let denial = strictest(decisions).filter(|(_, decision)| !decision.is_degraded());
-        let Some((index, decision)) = denial else {
-            return unavailable(request, Duration::ZERO);
-        };
-        let (denying_policy, key) = self.config.target(index, policy, request);
-        let mut response = self.on_denied.respond(&Denial {
-            request,
-            policy: denying_policy,
-            key: &key,
-            decision: &decision,
-        });
-        self.config.add_headers(&mut response, policy, decisions);
-        response
-    }
-
-    fn fail<B: Default>(&self, request: &Parts, error: &Error) -> Response<B>
-    where
-        D: DenialResponse<B>,
-    {
-        if error.is_invalid_input() {
-            let message = INVALID_INPUT_MESSAGE.to_owned();
-            let text_body = |text| self.on_denied.text_body(text);
-            return Rejection::InvalidInput.explain(request, message, text_body);
-        }
-        if !error.is_temporary() {
-            return Rejection::Misconfigured.respond(request);
-        }
-        let hint_ms = error.refusal().and_then(WireError::retry_after_ms);
-        unavailable(request, Duration::from_millis(hint_ms.unwrap_or(0)))
-    }
-}
-
-fn unavailable<B: Default>(request: &Parts, retry_after: Duration) -> Response<B> {
-    let mut response = Rejection::Unavailable.respond(request);
-    add_retry_after(response.headers_mut(), retry_after.max(MIN_RETRY_AFTER));
-    response
-}
-
-impl<D> Clone for RateLimitLayer<D> {
-    fn clone(&self) -> Self {
-        Self {
-            config: Arc::clone(&self.config),
-            on_denied: Arc::clone(&self.on_denied),
-        }
-    }
-}
-
-impl<D> fmt::Debug for RateLimitLayer<D> {
+impl fmt::Debug for RateLimitLayer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RateLimitLayer")
             .field("policy", &self.config.default_policy)
@@ -262,8 +242,8 @@ impl<D> fmt::Debug for RateLimitLayer<D> {
     }
 }
 
-impl<S, D> Layer<S> for RateLimitLayer<D> {
-    type Service = RateLimit<S, D>;
+impl<S> Layer<S> for RateLimitLayer {
+    type Service = RateLimit<S>;
 
     fn layer(&self, inner: S) -> Self::Service {
         let layer = self.clone();
@@ -272,24 +252,49 @@ impl<S, D> Layer<S> for RateLimitLayer<D> {
 }
 
 impl LayerConfig {
-    /// Checks the request under `policy`, and then under the further policies.
-    async fn admit(&self, policy: &str, request: &Parts) -> Result<Admission, Error> {
-        let key = self.key.extract(request).ok_or(KeyError::Empty)?;
-        let mut further = Vec::new();
-        for (policy, key) in &self.also {
-            further.push((policy, key.extract(request).ok_or(KeyError::Empty)?));
-        }
+    /// Checks the request. If it may not go ahead, returns the response to it.
+    async fn admit(&self, request: &Parts) -> Result<Admitted, Response<RejectionBody>> {
+        let targets = match self.targets(request) {
+            Ok(targets) => targets,
+            Err(policy) => {
+                let cause = RejectionCause::MissingKey { policy: &policy };
+                return Err(self.reject(request, cause));
+            }
+        };
 
         let cost = (self.cost)(request);
-        let mut first = Check::new(policy, &key).cost(cost);
-        if let Some(limits) = (self.limits)(request) {
-            first = first.limits(limits);
+        let checks = targets.iter().map(|target| target.check(cost)).collect();
+        let result = self.limiter.admit(checks).await;
+        self.log(&result);
+        match result {
+            Ok(admission) if admission.decision.allowed => {
+                let limiter = Arc::clone(&self.limiter);
+                let outer = request.extensions.get().cloned();
+                Ok(Admitted::new(admission, targets, limiter, outer))
+            }
+            Ok(denied) => Err(self.deny(request, &targets, &denied.decision.decisions)),
+            Err(error) => Err(self.reject(request, RejectionCause::of_error(&error))),
         }
-        let further = further
-            .iter()
-            .map(|(policy, key)| Check::new(policy, key).cost(cost));
-        let checks = std::iter::once(first).chain(further).collect();
-        self.limiter.admit(checks).await
+    }
+
+    /// The request's policies and keys. The error is the first policy whose key is missing.
+    fn targets(&self, request: &Parts) -> Result<Vec<Target>, String> {
+        let target = |policy: String, key: &dyn KeyExtractor| match key.extract(request) {
+            Some(key) if !key.is_empty() => Ok(Target {
+                policy,
+                key: key.into_owned(),
+                limits: None,
+            }),
+            _ => Err(policy),
+        };
+
+        let policy = (self.policy)(request).unwrap_or_else(|| self.default_policy.clone());
+        let mut targets = vec![target(policy, &*self.key)?];
+        for (policy, key) in &self.also {
+            targets.push(target(policy.clone(), &**key)?);
+        }
+        targets[0].limits = (self.limits)(request);
+        Ok(targets)
     }
 
     fn log(&self, result: &Result<Admission, Error>) {
@@ -300,10 +305,46 @@ impl LayerConfig {
         }
     }
 
+    fn deny(
+        &self,
+        request: &Parts,
+        targets: &[Target],
+        decisions: &[Decision],
+    ) -> Response<RejectionBody> {
+        // A degraded denial is an outage, and must not look like an exceeded limit.
+        let denial = strictest(decisions).filter(|(_, decision)| !decision.is_degraded());
+        let denial = denial.and_then(|(index, decision)| Some((targets.get(index)?, decision)));
+        let Some((target, decision)) = denial else {
+            let retry_after = MIN_RETRY_AFTER;
+            return self.reject(request, RejectionCause::Unavailable { retry_after });
+        };
+
+        let cause = RejectionCause::Denied {
+            policy: &target.policy,
+            key: &target.key,
+            decision: &decision,
+        };
+        let mut response = self.reject(request, cause);
+        self.add_headers(&mut response, targets, decisions);
+        response
+    }
+
+    fn reject(&self, request: &Parts, cause: RejectionCause<'_>) -> Response<RejectionBody> {
+        let mut response = (self.on_rejection)(&Rejection {
+            request,
+            cause,
+            protocol: self.protocol,
+        });
+        if let RejectionCause::Unavailable { retry_after } = cause {
+            add_retry_after(response.headers_mut(), retry_after);
+        }
+        response
+    }
+
     fn add_headers<B>(
         &self,
         response: &mut Response<B>,
-        first_policy: &str,
+        targets: &[Target],
         decisions: &[Decision],
     ) {
         if decisions.iter().any(Decision::is_blocked) {
@@ -313,56 +354,25 @@ impl LayerConfig {
             add_retry_after(response.headers_mut(), longest);
         }
         if self.sends_headers {
-            let also = self.also.iter().map(|(policy, _)| policy.as_str());
-            let policies = std::iter::once(first_policy).chain(also);
+            let policies = targets.iter().map(|target| target.policy.as_str());
             add_quota_headers(response, policies, decisions);
         }
-    }
-
-    /// The policy and the key of the decision that [`Self::admit`] has returned at `index`.
-    fn target<'a>(
-        &'a self,
-        index: usize,
-        first_policy: &'a str,
-        request: &'a Parts,
-    ) -> (&'a str, Cow<'a, str>) {
-        let further = index.checked_sub(1).and_then(|index| self.also.get(index));
-        let (policy, key) = match further {
-            Some((policy, key)) => (policy.as_str(), key),
-            None => (first_policy, &self.key),
-        };
-        (policy, key.extract(request).unwrap_or_default())
     }
 }
 
 /// A rate limited service, created by [`RateLimitLayer`].
-pub struct RateLimit<S, D = DefaultDenial> {
+#[derive(Debug, Clone)]
+pub struct RateLimit<S> {
     inner: S,
-    layer: RateLimitLayer<D>,
+    layer: RateLimitLayer,
 }
 
-impl<S: Clone, D> Clone for RateLimit<S, D> {
-    fn clone(&self) -> Self {
-        self.layer.layer(self.inner.clone())
-    }
-}
-
-impl<S: fmt::Debug, D> fmt::Debug for RateLimit<S, D> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RateLimit")
-            .field("inner", &self.inner)
-            .field("layer", &self.layer)
-            .finish()
-    }
-}
-
-impl<S, D, ReqBody, ResBody> Service<Request<ReqBody>> for RateLimit<S, D>
+impl<S, ReqBody, ResBody> Service<Request<ReqBody>> for RateLimit<S>
 where
     S: Service<Request<ReqBody>, Response = Response<ResBody>> + Clone + Send + 'static,
     S::Future: Send,
-    D: DenialResponse<ResBody>,
     ReqBody: Send + 'static,
-    ResBody: Body + Default + Send,
+    ResBody: Body + Send,
 {
     type Response = Response<ResponseBody<ResBody>>;
     type Error = S::Error;
@@ -373,34 +383,28 @@ where
     }
 
     fn call(&mut self, request: Request<ReqBody>) -> Self::Future {
-        let layer = self.layer.clone();
-        let config = Arc::clone(&layer.config);
+        let config = Arc::clone(&self.layer.config);
         // Take the instance that reported readiness, and leave a clone in its place.
         let clone = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, clone);
         RateLimitFuture(Box::pin(async move {
-            let (head, body) = request.into_parts();
+            let (mut head, body) = request.into_parts();
             if (config.skip)(&head) {
                 let response = inner.call(Request::from_parts(head, body)).await?;
                 return Ok(response.map(ResponseBody::new));
             }
 
-            let policy = (config.policy)(&head).unwrap_or(&config.default_policy);
-            let result = config.admit(policy, &head).await;
-            config.log(&result);
-            let admission = match result {
-                Ok(admission) if admission.decision.allowed => admission,
-                Ok(denied) => {
-                    let response = layer.deny(&head, policy, &denied.decision.decisions);
-                    return Ok(response.map(ResponseBody::new));
-                }
-                Err(error) => return Ok(layer.fail(&head, &error).map(ResponseBody::new)),
+            let admitted = match config.admit(&head).await {
+                Ok(admitted) => admitted,
+                Err(rejection) => return Ok(rejection.map(ResponseBody::of_rejection)),
             };
+            head.extensions.insert(admitted.clone());
 
             let is_head_request = head.method == Method::HEAD;
             let mut response = inner.call(Request::from_parts(head, body)).await?;
-            config.add_headers(&mut response, policy, &admission.decision.decisions);
-            Ok(ResponseBody::hold(response, admission, is_head_request).await)
+            let decisions = &admitted.decision().decisions;
+            config.add_headers(&mut response, admitted.targets(), decisions);
+            Ok(ResponseBody::hold(response, admitted, is_head_request).await)
         }))
     }
 }
@@ -439,6 +443,8 @@ fn strictest(decisions: &[Decision]) -> Option<(usize, Decision)> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use ratelimit_core::types::Source;
 
     use super::*;

@@ -49,6 +49,11 @@ impl Admission {
     }
 }
 
+/// Takes the reservation by which a request holds its permits. It covers all of the request's checks.
+pub const fn take_permits(admission: &mut Admission) -> Option<Reservation> {
+    admission.permits.take()
+}
+
 /// See [`RateLimiter::admit`](crate::api::RateLimiter::admit). The `timeout` runs from the start of
 /// `clock`. For `is_expected`, see [`PermitRequest`].
 pub async fn admit(

@@ -98,7 +98,7 @@ impl From<Vec<Decision>> for AtomicDecision {
 }
 
 /// See `Client::check_all`.
-pub async fn check_all(
+pub(super) async fn check_all(
     backend: SharedBackend<Error>,
     checks: Vec<Check<'_>>,
     timeout: Duration,

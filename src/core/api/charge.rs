@@ -58,7 +58,7 @@ pub struct ChargeError<E> {
 }
 
 /// See `Client::charge_all`.
-pub async fn charge_all(
+pub(super) async fn charge_all(
     backend: SharedBackend<Error>,
     checks: Vec<Check<'_>>,
     timeout: Duration,

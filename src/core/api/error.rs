@@ -99,9 +99,11 @@ pub enum Error {
         HumanDuration(*.0)
     )]
     MaxHoldReached(Duration),
-    /// The call needs a method of [`RateLimiter`](crate::api::RateLimiter) that a mock or a wrapper
-    /// has left out.
-    #[error("this implementation of `RateLimiter` lacks `{method}`; implement that method too")]
+    /// The call needs a real limiter, and this [`RateLimiter`](crate::api::RateLimiter) is a mock.
+    #[error(
+        "`{method}` needs a real limiter; use an embedded `Limiter` instead of a mock, or forward \
+         `RateLimiter::backend` in a wrapper"
+    )]
     Unsupported {
         /// The name of the method.
         method: &'static str,

@@ -7,6 +7,7 @@ use super::backend::{BoxFuture, KeyBackend, MIN_DISK_TIMEOUT, send};
 use super::charge::Charge;
 use super::error::Error;
 use super::key::KeyTarget;
+use super::rate_limiter::{Backend, RateLimiter};
 use super::usage::{UsageReport, usage_report};
 use crate::policy::{Limits, MAX_LIMITS};
 use crate::protocol::call;
@@ -81,42 +82,39 @@ impl<T> fmt::Debug for KeyCall<'_, T> {
 }
 
 /// See `Client::usage`.
-pub fn usage<'a>(
-    backend: &'a dyn KeyBackend<Error>,
-    timeout: Duration,
+pub(super) fn usage<'a>(
+    limiter: &'a dyn RateLimiter,
     key: KeyTarget<'a>,
 ) -> KeyCall<'a, UsageReport> {
     KeyCall::new(key, move |key| async move {
+        let Backend { keys, timeout } = Backend::of(limiter, "usage")?;
         key.refuse_hash_as_text()?;
         let target = key.to_operator_wire()?;
-        let usage = send(backend, call::key::usage(target), timeout).await?;
+        let usage = send(&*keys, call::key::usage(target), timeout).await?;
         Ok(usage_report(usage))
     })
 }
 
 /// See `Client::refund`.
-pub fn refund<'a>(
-    backend: &'a dyn KeyBackend<Error>,
-    timeout: Duration,
+pub(super) fn refund<'a>(
+    limiter: &'a dyn RateLimiter,
     key: KeyTarget<'a>,
     grant: Grant,
 ) -> KeyCall<'a, u64> {
     KeyCall::new(key, move |key| async move {
+        let Backend { keys, timeout } = Backend::of(limiter, "refund")?;
         let target = key.to_wire()?;
-        send(backend, call::key::refund(target, grant), timeout).await
+        send(&*keys, call::key::refund(target, grant), timeout).await
     })
 }
 
 /// See `Client::reset`.
-pub fn reset<'a>(
-    backend: &'a dyn KeyBackend<Error>,
-    timeout: Duration,
-    key: KeyTarget<'a>,
-) -> KeyCall<'a, ()> {
+pub(super) fn reset<'a>(limiter: &'a dyn RateLimiter, key: KeyTarget<'a>) -> KeyCall<'a, ()> {
     KeyCall::new(key, move |key| async move {
+        let Backend { keys, timeout } = Backend::of(limiter, "reset")?;
         key.refuse_hash_as_text()?;
         let target = key.to_operator_wire()?;
-        send(backend, call::key::reset(target), timeout).await?;
+        send(&*keys, call::key::reset(target), timeout).await?;
         Ok(())
     })
 }
@@ -143,19 +141,19 @@ pub fn set_usage<'a>(
 }
 
 /// See `Client::pause`.
-pub fn pause<'a>(
-    backend: &'a dyn KeyBackend<Error>,
-    timeout: Duration,
+pub(super) fn pause<'a>(
+    limiter: &'a dyn RateLimiter,
     key: KeyTarget<'a>,
     duration: Duration,
 ) -> KeyCall<'a, Duration> {
     KeyCall::new(key, move |key| async move {
+        let Backend { keys, timeout } = Backend::of(limiter, "pause")?;
         let target = key.to_wire()?;
         if duration.is_zero() {
             return Ok(Duration::ZERO);
         }
         let call = call::key::pause(target, ceil_millis(duration), key.is_literal);
-        let duration_ms = send(backend, call, timeout.max(MIN_DISK_TIMEOUT)).await?;
+        let duration_ms = send(&*keys, call, timeout.max(MIN_DISK_TIMEOUT)).await?;
         Ok(Duration::from_millis(duration_ms))
     })
 }

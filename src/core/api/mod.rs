@@ -4,18 +4,16 @@
 //!
 //! Applications import these types from `ratelimit-client` or `distributed-rate-limiter`, and see
 //! all of their public methods. So what only the workspace may call is a free function, such as
-//! [`reserve`] or [`to_request`], which those crates do not export.
+//! [`admit`] or [`to_request`], which those crates do not export.
 
 #[expect(clippy::missing_errors_doc, reason = "documented on `Client`")]
 mod admission;
 mod atomic_check;
-#[expect(clippy::missing_errors_doc, reason = "documented on `Client`")]
 mod atomic_decision;
 #[expect(missing_docs, clippy::missing_errors_doc, reason = "internal")]
 mod backend;
 mod call_outcome;
 mod cert_error;
-#[expect(clippy::missing_errors_doc, reason = "documented on `Client`")]
 mod charge;
 #[expect(clippy::missing_errors_doc, reason = "documented on `Client`")]
 mod check;
@@ -36,7 +34,6 @@ mod overrides;
 mod rate_limiter;
 mod renewal;
 mod reservation;
-#[expect(clippy::missing_errors_doc, reason = "documented on `Client`")]
 mod reserving;
 mod retry_after;
 mod stopwatch;
@@ -55,23 +52,25 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-pub use admission::{Admission, admit};
+pub use admission::{Admission, admit, take_permits};
 pub use atomic_check::MAX_ATOMIC_CHECKS;
-pub use atomic_decision::{AtomicDecision, check_all};
+pub use atomic_decision::AtomicDecision;
 pub use backend::{BackendError, BoxFuture, KeyBackend, MIN_DISK_TIMEOUT, send};
 pub use call_outcome::{Operation, Outcome, OutcomeResult};
 pub use cert_error::{CERT_EXPIRED_HINT, CertError};
-pub use charge::{Charge, ChargeError, charge_all, charge_each};
+pub use charge::{Charge, ChargeError, charge_each};
 pub use check::{Check, to_request, to_target};
 pub use error::{ConnectError, Error};
 pub use hints::DenialHints;
 pub use key::{Key, KeyTarget};
-pub use key_call::{KeyCall, pause, refund, reset, set_usage, usage};
+pub use key_call::{KeyCall, set_usage};
 pub use listing::{Page, UsageEntry, list_overrides, list_usage, read_page, usage_entry};
 pub use overrides::{delete_override, get_override, import_override, set_override};
-pub use rate_limiter::{CheckCall, CheckFuture, CheckOptions, RateLimiter, ReserveCall, WaitCall};
+pub use rate_limiter::{
+    Backend, CheckCall, CheckFuture, CheckOptions, RateLimiter, ReserveCall, WaitCall, new_backend,
+};
 pub use reservation::{Reservation, SettleError, attach, detach, granted_ttl};
-pub use reserving::{DEFAULT_MAX_HOLD, ReserveOptions, Reserved, reserve};
+pub use reserving::{DEFAULT_MAX_HOLD, Reserved};
 pub use retry_after::retry_after;
 pub use stopwatch::Stopwatch;
 pub use usage::{Block, Usage, UsageReport, usage_report};
@@ -84,7 +83,7 @@ pub use self::handle::{DEFAULT_RESERVATION_TTL, ReservationHandle};
 pub use self::outcome::{AtomicError, AtomicOutcome, WireAtomicDecision};
 pub use self::target::OwnedTarget;
 pub use self::token::TokenKey;
-pub use self::waiting::{Granted, WaitAllCall, wait, wait_all};
+pub use self::waiting::{Granted, WaitAllCall, wait};
 pub use crate::protocol::listing::{Cursor, OverrideFilter, ParseCursorError, UsageFilter};
 
 /// Three seconds: the default timeout of a call, in all clients. It outlasts a failover, yet is short

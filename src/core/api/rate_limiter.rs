@@ -7,16 +7,16 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::admission::Admission;
-use super::atomic_decision::AtomicDecision;
-use super::backend::BoxFuture;
-use super::charge::Charge;
+use super::atomic_decision::{AtomicDecision, check_all};
+use super::backend::{BoxFuture, KeyBackend, SharedBackend};
+use super::charge::{Charge, charge_all};
 use super::check::Check;
 use super::error::Error;
-use super::key::KeyTarget;
-use super::key_call::KeyCall;
-use super::reserving::{ReserveOptions, Reserved};
+use super::key::{Key, KeyTarget};
+use super::key_call::{self, KeyCall};
+use super::reserving::{ReserveOptions, Reserved, reserve};
 use super::usage::UsageReport;
-use super::waiting::Granted;
+use super::waiting::{Granted, WaitAllCall};
 use crate::decision::Decision;
 use crate::policy::Limits;
 use crate::protocol::error::WireError;
@@ -40,10 +40,10 @@ use crate::types::Grant;
 /// }
 /// ```
 ///
-/// A mock needs only [`decide`](Self::decide) for checks, peeks and waits. The other calls fail with
-/// [`Error::Unsupported`] unless it implements them, and only a real limiter can grant a reservation
-/// or return a charge. A wrapper must forward every method that returns a future, or the layer's
-/// requests fail if their key has a concurrency limit.
+/// A mock needs only [`decide`](Self::decide) for checks, peeks and waits. The other calls, such as
+/// `check_all` and `reserve`, need a real limiter, and otherwise fail with [`Error::Unsupported`].
+/// A wrapper around a real limiter implements `decide`, [`admit`](Self::admit) and
+/// [`backend`](Self::backend), as `Arc` does.
 ///
 /// ```
 /// use std::time::Duration;
@@ -72,80 +72,9 @@ pub trait RateLimiter: Send + Sync {
         options: CheckOptions,
     ) -> BoxFuture<'a, Result<Decision, Error>>;
 
-    /// Decides a check if that needs no waiting, as with a client's leased permits. Otherwise it
-    /// counts nothing and returns `None`, which is all that the default does.
-    ///
-    /// [`check`](Self::check) tries this first, to avoid allocating the future of
-    /// [`decide`](Self::decide).
-    fn try_decide(&self, _check: &Check<'_>) -> Option<Decision> {
-        None
-    }
-
-    /// Counts all of the checks or none. See `Client::check_all`.
-    fn check_all<'a>(
-        &'a self,
-        _checks: Vec<Check<'a>>,
-    ) -> BoxFuture<'a, Result<AtomicDecision, Error>> {
-        unsupported("check_all")
-    }
-
-    /// Like [`check_all`](Self::check_all), but also takes a permit of each key that has a
-    /// concurrency limit. This is the call that middleware makes. The default takes no permits.
-    fn admit<'a>(&'a self, checks: Vec<Check<'a>>) -> BoxFuture<'a, Result<Admission, Error>> {
-        Box::pin(async move {
-            let decision = match checks.as_slice() {
-                [only] => vec![self.decide(only.clone(), CheckOptions::default()).await?].into(),
-                _ => self.check_all(checks).await?,
-            };
-            Ok(Admission::new(decision))
-        })
-    }
-
-    /// Reserves all of the checks or none. [`reserve`](Self::reserve) and
-    /// [`reserve_all`](Self::reserve_all) are built on this method.
-    fn open_reservation<'a>(
-        &'a self,
-        _checks: Vec<Check<'a>>,
-        _options: ReserveOptions<'a>,
-    ) -> BoxFuture<'a, Result<Reserved<AtomicDecision>, Error>> {
-        unsupported("open_reservation")
-    }
-
-    /// Counts the costs of work that has been done, and returns one result for each check. See
-    /// `Client::charge_all`. [`charge`](Self::charge) is built on this method.
-    fn charge_all<'a>(
-        &'a self,
-        _checks: Vec<Check<'a>>,
-    ) -> BoxFuture<'a, Result<Vec<Charge>, Error>> {
-        unsupported("charge_all")
-    }
-
-    /// Reads a key's usage of each limit. See `Client::usage`.
-    fn usage<'a>(
-        &'a self,
-        _policy: &'a str,
-        _key: &'a str,
-    ) -> BoxFuture<'a, Result<UsageReport, Error>> {
-        unsupported("usage")
-    }
-
-    /// Refunds a grant. See `Client::refund`.
-    fn refund<'a>(
-        &'a self,
-        _policy: &'a str,
-        _key: &'a str,
-        _grant: Grant,
-    ) -> BoxFuture<'a, Result<u64, Error>> {
-        unsupported("refund")
-    }
-
-    /// Clears a key's counts. See `Client::reset`.
-    fn reset<'a>(&'a self, _policy: &'a str, _key: &'a str) -> BoxFuture<'a, Result<(), Error>> {
-        unsupported("reset")
-    }
-
-    /// Decides independent checks. See `Client::check_batch`.
-    fn check_batch<'a>(
+    /// Decides independent checks, and returns their results in order.
+    /// [`check_batch`](Self::check_batch) is built on this method. The default decides one at a time.
+    fn decide_each<'a>(
         &'a self,
         checks: Vec<Check<'a>>,
     ) -> BoxFuture<'a, Vec<Result<Decision, Error>>> {
@@ -156,6 +85,35 @@ pub trait RateLimiter: Send + Sync {
             }
             results
         })
+    }
+
+    /// Like [`check_all`](Self::check_all), but also takes a permit of each key that has a
+    /// concurrency limit. This is the call that middleware makes. The default takes no permits.
+    fn admit<'a>(&'a self, checks: Vec<Check<'a>>) -> BoxFuture<'a, Result<Admission, Error>> {
+        Box::pin(async move {
+            if let [only] = checks.as_slice() {
+                let decision = self.decide(only.clone(), CheckOptions::default()).await?;
+                return Ok(Admission::new(vec![decision].into()));
+            }
+            let backend = Backend::of(self, "check_all")?;
+            let decision = check_all(backend.keys, checks, backend.timeout).await?;
+            Ok(Admission::new(decision))
+        })
+    }
+
+    /// Returns the real limiter behind this one, to which all other calls go directly. The default,
+    /// for a mock, is `None`.
+    fn backend(&self) -> Option<Backend> {
+        None
+    }
+
+    /// Decides a check if that needs no waiting, as with a client's leased permits. Otherwise it
+    /// counts nothing and returns `None`, which is all that the default does.
+    ///
+    /// [`check`](Self::check) tries this first, to avoid allocating the future of
+    /// [`decide`](Self::decide).
+    fn try_decide(&self, _check: &Check<'_>) -> Option<Decision> {
+        None
     }
 
     /// Returns whether the limiter logs its failed checks, so that middleware need not.
@@ -211,7 +169,7 @@ pub trait RateLimiter: Send + Sync {
     where
         Self: Sized,
     {
-        ReserveCall::of_all(self, checks.into_iter().map(Into::into).collect())
+        ReserveCall::of_all(self, collect(checks))
     }
 
     /// Counts the cost of work that has been done, even beyond the limit. See `Client::charge`.
@@ -220,14 +178,133 @@ pub trait RateLimiter: Send + Sync {
         Self: Sized,
     {
         KeyCall::new(KeyTarget::new(policy, key), move |target| async move {
-            let mut charges = self.charge_all(vec![target.check()]).await?;
+            let mut charges = self.charge_all([target.check()]).await?;
             charges.pop().ok_or(Error::UnexpectedResponse)
         })
     }
+
+    /// Like [`charge`](Self::charge), for several keys. See `Client::charge_all`.
+    fn charge_all<'a>(
+        &'a self,
+        checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
+    ) -> BoxFuture<'a, Result<Vec<Charge>, Error>>
+    where
+        Self: Sized,
+    {
+        let checks = collect(checks);
+        Box::pin(async move {
+            let backend = Backend::of(self, "charge")?;
+            charge_all(backend.keys, checks, backend.timeout).await
+        })
+    }
+
+    /// Decides independent checks. See `Client::check_batch`.
+    #[must_use = "the results say which checks were allowed"]
+    fn check_batch<'a>(
+        &'a self,
+        checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
+    ) -> BoxFuture<'a, Vec<Result<Decision, Error>>>
+    where
+        Self: Sized,
+    {
+        self.decide_each(collect(checks))
+    }
+
+    /// Counts all of the checks or none. See `Client::check_all`.
+    fn check_all<'a>(
+        &'a self,
+        checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
+    ) -> BoxFuture<'a, Result<AtomicDecision, Error>>
+    where
+        Self: Sized,
+    {
+        let checks = collect(checks);
+        Box::pin(async move {
+            let backend = Backend::of(self, "check_all")?;
+            check_all(backend.keys, checks, backend.timeout).await
+        })
+    }
+
+    /// Waits until all of the checks are allowed together. See `Client::wait_all`.
+    fn wait_all<'a>(
+        &'a self,
+        checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
+    ) -> WaitAllCall<'a>
+    where
+        Self: Sized,
+    {
+        WaitAllCall::new(self, collect(checks))
+    }
+
+    /// Blocks a key for all callers, for a while. See `Client::pause`.
+    fn pause<'a>(
+        &'a self,
+        policy: &'a str,
+        key: impl Into<Key<'a>>,
+        duration: Duration,
+    ) -> KeyCall<'a, Duration>
+    where
+        Self: Sized,
+    {
+        key_call::pause(self, KeyTarget::new(policy, key), duration)
+    }
+
+    /// Reads a key's usage of each limit. See `Client::usage`.
+    fn usage<'a>(&'a self, policy: &'a str, key: impl Into<Key<'a>>) -> KeyCall<'a, UsageReport>
+    where
+        Self: Sized,
+    {
+        key_call::usage(self, KeyTarget::new(policy, key))
+    }
+
+    /// Refunds a grant. See `Client::refund`.
+    fn refund<'a>(&'a self, policy: &'a str, key: &'a str, grant: Grant) -> KeyCall<'a, u64>
+    where
+        Self: Sized,
+    {
+        key_call::refund(self, KeyTarget::new(policy, key), grant)
+    }
+
+    /// Clears a key's counts. See `Client::reset`.
+    fn reset<'a>(&'a self, policy: &'a str, key: impl Into<Key<'a>>) -> KeyCall<'a, ()>
+    where
+        Self: Sized,
+    {
+        key_call::reset(self, KeyTarget::new(policy, key))
+    }
 }
 
-fn unsupported<'a, T>(method: &'static str) -> BoxFuture<'a, Result<T, Error>> {
-    Box::pin(async move { Err(Error::Unsupported { method }) })
+fn collect<'a>(checks: impl IntoIterator<Item = impl Into<Check<'a>>>) -> Vec<Check<'a>> {
+    checks.into_iter().map(Into::into).collect()
+}
+
+/// A handle to a real limiter. A wrapper passes it on from [`RateLimiter::backend`].
+#[derive(Clone)]
+pub struct Backend {
+    pub(super) keys: SharedBackend<Error>,
+    pub(super) timeout: Duration,
+}
+
+impl Backend {
+    /// `method` is the call that needs the backend.
+    pub(super) fn of(
+        limiter: &(impl RateLimiter + ?Sized),
+        method: &'static str,
+    ) -> Result<Self, Error> {
+        limiter.backend().ok_or(Error::Unsupported { method })
+    }
+}
+
+impl fmt::Debug for Backend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Backend").finish_non_exhaustive()
+    }
+}
+
+/// Creates the [`Backend`] of a real limiter, whose calls have this `timeout`.
+pub fn new_backend(keys: impl KeyBackend<Error>, timeout: Duration) -> Backend {
+    let keys = Arc::new(keys);
+    Backend { keys, timeout }
 }
 
 impl<L: RateLimiter + ?Sized> RateLimiter for Arc<L> {
@@ -239,62 +316,23 @@ impl<L: RateLimiter + ?Sized> RateLimiter for Arc<L> {
         L::decide(self, check, options)
     }
 
-    fn try_decide(&self, check: &Check<'_>) -> Option<Decision> {
-        L::try_decide(self, check)
-    }
-
-    fn check_all<'a>(
+    fn decide_each<'a>(
         &'a self,
         checks: Vec<Check<'a>>,
-    ) -> BoxFuture<'a, Result<AtomicDecision, Error>> {
-        L::check_all(self, checks)
+    ) -> BoxFuture<'a, Vec<Result<Decision, Error>>> {
+        L::decide_each(self, checks)
     }
 
     fn admit<'a>(&'a self, checks: Vec<Check<'a>>) -> BoxFuture<'a, Result<Admission, Error>> {
         L::admit(self, checks)
     }
 
-    fn open_reservation<'a>(
-        &'a self,
-        checks: Vec<Check<'a>>,
-        options: ReserveOptions<'a>,
-    ) -> BoxFuture<'a, Result<Reserved<AtomicDecision>, Error>> {
-        L::open_reservation(self, checks, options)
+    fn backend(&self) -> Option<Backend> {
+        L::backend(self)
     }
 
-    fn charge_all<'a>(
-        &'a self,
-        checks: Vec<Check<'a>>,
-    ) -> BoxFuture<'a, Result<Vec<Charge>, Error>> {
-        L::charge_all(self, checks)
-    }
-
-    fn usage<'a>(
-        &'a self,
-        policy: &'a str,
-        key: &'a str,
-    ) -> BoxFuture<'a, Result<UsageReport, Error>> {
-        L::usage(self, policy, key)
-    }
-
-    fn refund<'a>(
-        &'a self,
-        policy: &'a str,
-        key: &'a str,
-        grant: Grant,
-    ) -> BoxFuture<'a, Result<u64, Error>> {
-        L::refund(self, policy, key, grant)
-    }
-
-    fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> BoxFuture<'a, Result<(), Error>> {
-        L::reset(self, policy, key)
-    }
-
-    fn check_batch<'a>(
-        &'a self,
-        checks: Vec<Check<'a>>,
-    ) -> BoxFuture<'a, Vec<Result<Decision, Error>>> {
-        L::check_batch(self, checks)
+    fn try_decide(&self, check: &Check<'_>) -> Option<Decision> {
+        L::try_decide(self, check)
     }
 
     fn logs_failures(&self) -> bool {
@@ -563,8 +601,9 @@ impl<'a, D: Send + 'a> IntoFuture for ReserveCall<'a, D> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let opening = self.limiter.open_reservation(self.checks, self.options);
-            let reserved = opening.await?;
+            let backend = Backend::of(self.limiter, "reserve")?;
+            let reserved =
+                reserve(backend.keys, backend.timeout, self.checks, self.options).await?;
             Ok(Reserved {
                 decision: (self.to_decision)(reserved.decision),
                 reservation: reserved.reservation,
@@ -628,7 +667,7 @@ mod tests {
         let second = Duration::from_secs(1);
         assert!(limiter.check("api", "a").cost(3).await.unwrap().allowed);
         assert!(limiter.peek("api", "a").timeout(second).await.is_ok());
-        let batch = vec![("api", "a", 4).into(), ("api", "b", 5).into()];
+        let batch = [("api", "a", 4), ("api", "b", 5)];
         assert_eq!(limiter.check_batch(batch).await.len(), 2);
         let plain = CheckOptions::default();
         let peek = CheckOptions {
@@ -655,7 +694,7 @@ mod tests {
         assert!(admission.decision.allowed && !admission.holds_permit());
 
         let error = mock.reserve("api", "a", 1).await.unwrap_err();
-        assert!(error.to_string().contains("`open_reservation`"), "{error}");
+        assert!(error.to_string().contains("`reserve`"), "{error}");
         assert!(!error.is_unavailable(), "it must not fail open");
     }
 

@@ -177,7 +177,8 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::api::{BoxFuture, Check, DenialHints, Reservation, ReserveOptions};
+    use crate::api::reserving::ReserveOptions;
+    use crate::api::{BoxFuture, Check, DenialHints, Reservation};
     use crate::decision::Decision;
     use crate::protocol::batch::CheckKind;
     use crate::protocol::client::{
@@ -259,7 +260,8 @@ mod tests {
         let backend = Arc::<ScriptedOwner>::clone(&owner);
         let checks = vec![Check::new("api", "user")];
         options.ttl = Some(TTL);
-        let reserved = crate::api::reserve(backend, Duration::MAX, checks, options).await;
+        let reserved =
+            crate::api::reserving::reserve(backend, Duration::MAX, checks, options).await;
         (owner, reserved.unwrap().reservation)
     }
 

@@ -19,18 +19,17 @@ use crate::decision::Decision;
 /// One hour: the default of [`ReserveCall::max_hold`](super::ReserveCall::max_hold).
 pub const DEFAULT_MAX_HOLD: Duration = Duration::from_secs(3600);
 
-/// How [`RateLimiter::open_reservation`](super::RateLimiter::open_reservation) should reserve.
+/// The options of a [`ReserveCall`](super::ReserveCall).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ReserveOptions<'a> {
+pub(super) struct ReserveOptions<'a> {
     /// See [`ReserveCall::ttl`](super::ReserveCall::ttl).
-    pub ttl: Option<Duration>,
+    pub(super) ttl: Option<Duration>,
     /// See [`ReserveCall::max_hold`](super::ReserveCall::max_hold).
-    pub max_hold: Duration,
+    pub(super) max_hold: Duration,
     /// See [`ReserveCall::max_wait`](super::ReserveCall::max_wait).
-    pub max_wait: Option<Duration>,
+    pub(super) max_wait: Option<Duration>,
     /// See [`ReserveCall::id`](super::ReserveCall::id).
-    pub id: Option<&'a str>,
+    pub(super) id: Option<&'a str>,
 }
 
 impl Default for ReserveOptions<'_> {
@@ -58,8 +57,8 @@ pub struct Reserved<D = Decision> {
     pub reservation: Reservation,
 }
 
-/// See [`RateLimiter::open_reservation`](super::RateLimiter::open_reservation).
-pub async fn reserve(
+/// See `Client::reserve_all`.
+pub(super) async fn reserve(
     backend: SharedBackend<Error>,
     timeout: Duration,
     checks: Vec<Check<'_>>,

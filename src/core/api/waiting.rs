@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use super::atomic_check::waiter::{WaitTimes, check_waiting};
 use super::atomic_decision::{AtomicDecision, Report};
-use super::backend::{BoxFuture, KeyBackend, SharedBackend, send};
+use super::backend::{BoxFuture, KeyBackend, send};
 use super::call_outcome::Operation;
 use super::check::{Check, to_request};
 use super::error::Error;
+use super::rate_limiter::{Backend, RateLimiter};
 use super::stopwatch::Stopwatch;
 use crate::decision::Decision;
 use crate::protocol::call;
@@ -31,15 +32,23 @@ pub struct Granted<D = Decision> {
 #[derive(Clone)]
 #[must_use = "the checks do nothing unless awaited"]
 pub struct WaitAllCall<'a> {
-    backend: SharedBackend<Error>,
+    limiter: &'a dyn RateLimiter,
     checks: Vec<Check<'a>>,
-    times: WaitTimes,
+    max_wait: Duration,
 }
 
-impl WaitAllCall<'_> {
+impl<'a> WaitAllCall<'a> {
+    pub(super) fn new(limiter: &'a dyn RateLimiter, checks: Vec<Check<'a>>) -> Self {
+        Self {
+            limiter,
+            checks,
+            max_wait: Duration::MAX,
+        }
+    }
+
     /// Limits the wait. The default, and the most, is one day.
     pub const fn max_wait(mut self, max_wait: Duration) -> Self {
-        self.times.max_wait = max_wait;
+        self.max_wait = max_wait;
         self
     }
 }
@@ -50,10 +59,16 @@ impl<'a> IntoFuture for WaitAllCall<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
+            let Backend { keys, timeout } = Backend::of(self.limiter, "wait_all")?;
+            let times = WaitTimes {
+                max_wait: self.max_wait,
+                waited: Duration::ZERO,
+                timeout,
+            };
             let clock = Stopwatch::start();
-            let report = Report::new(&self.backend, Operation::Wait, &self.checks, clock);
+            let report = Report::new(&keys, Operation::Wait, &self.checks, clock);
             let requests = report.requests()?;
-            let outcome = check_waiting(Arc::clone(&self.backend), &requests, self.times).await;
+            let outcome = check_waiting(Arc::clone(&keys), &requests, times).await;
             let decision = report.decision(outcome)?;
             if !decision.allowed {
                 return Err(decision.into_error());
@@ -67,7 +82,7 @@ impl fmt::Debug for WaitAllCall<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WaitAllCall")
             .field("checks", &self.checks)
-            .field("max_wait", &self.times.max_wait)
+            .field("max_wait", &self.max_wait)
             .finish_non_exhaustive()
     }
 }
@@ -83,22 +98,4 @@ pub async fn wait(
     let call = call::key::wait(request, WaitContext::NEW);
     let (decision, _) = send(backend, call, timeout).await?;
     Ok(decision.decision(check.permits()))
-}
-
-/// See `Client::wait_all`.
-pub const fn wait_all(
-    backend: SharedBackend<Error>,
-    timeout: Duration,
-    checks: Vec<Check<'_>>,
-) -> WaitAllCall<'_> {
-    let times = WaitTimes {
-        max_wait: Duration::MAX,
-        waited: Duration::ZERO,
-        timeout,
-    };
-    WaitAllCall {
-        backend,
-        checks,
-        times,
-    }
 }

@@ -8,17 +8,18 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
+use axum::response::IntoResponse;
+use axum::{BoxError, Json, Router};
 use distributed_rate_limiter::policy::OnFailure;
 use distributed_rate_limiter::testing::Server;
 use distributed_rate_limiter::{
     Client, GlobalKey, HeaderKey, KeyExtractor, Limits, OnUnavailable, Policy, PolicySet,
-    RateLimitLayer, Role,
+    RateLimitLayer, RejectionCause, Role,
 };
 use futures_util::future::join_all;
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Request, Response};
+use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
 use tower_http::cors::{AllowHeaders, AllowMethods, CorsLayer};
 use tower_layer::Layer;
 use tower_service::Service;
@@ -61,8 +62,8 @@ impl Service<Request<()>> for CountingService {
     }
 }
 
-trait TestBody: HttpBody<Data = Bytes, Error = Infallible> + Send + 'static {}
-impl<B: HttpBody<Data = Bytes, Error = Infallible> + Send + 'static> TestBody for B {}
+trait TestBody: HttpBody<Data = Bytes, Error = BoxError> + Send + 'static {}
+impl<B: HttpBody<Data = Bytes, Error = BoxError> + Send + 'static> TestBody for B {}
 
 trait TestService<B>: Service<Request<()>, Response = Response<B>, Error = Infallible> {}
 impl<B, S: Service<Request<()>, Response = Response<B>, Error = Infallible>> TestService<B> for S {}
@@ -169,10 +170,10 @@ async fn requests_are_limited_by_key_and_rejected_without_a_valid_one() {
 #[tokio::test]
 async fn a_request_without_a_key_is_told_to_send_one() {
     let (_server, client) = start().await;
-    let mut service = RateLimitLayer::new(client, "api", API_KEY).layer(CountingService::default());
-    let http = send(&mut service, &[]).await;
+    let layer = RateLimitLayer::new(client, "api", API_KEY);
+    let http = send(&mut layer.layer(CountingService::default()), &[]).await;
     assert!(http.body().contains("Send the API key"), "{http:?}");
-    let grpc = send(&mut service, &[("content-type", "application/grpc")]).await;
+    let grpc = send(&mut layer.grpc().layer(CountingService::default()), &[]).await;
     assert_eq!(grpc.headers()["grpc-message"], http.body().as_str());
 }
 
@@ -221,7 +222,7 @@ async fn cost_policy_and_exemption_can_depend_on_the_request() {
     let has_key = |request: &Parts, key: &str| API_KEY.extract(request).as_deref() == Some(key);
     let mut service = RateLimitLayer::new(client, "api", API_KEY)
         .cost(move |request| if has_key(request, "heavy") { 2 } else { 1 })
-        .policy(move |request| has_key(request, "trial").then_some("other"))
+        .policy(move |request| has_key(request, "trial").then(|| "OTHER".to_lowercase()))
         .skip_if(move |request| has_key(request, "staff"))
         .layer(CountingService::default());
     for (key, expected) in [
@@ -237,20 +238,51 @@ async fn cost_policy_and_exemption_can_depend_on_the_request() {
 }
 
 #[tokio::test]
-async fn on_denied_replaces_the_response_but_keeps_the_headers() {
+async fn one_hook_replaces_every_rejection_and_the_headers_stay() {
     let (_server, client) = start().await;
-    let mut service = RateLimitLayer::new(client, "other", GlobalKey)
-        .on_denied(|denial| {
-            let body = format!("limit is {}", denial.decision.limit);
-            Response::builder().status(403).body(body).unwrap()
-        })
-        .layer(CountingService::default());
-    assert_eq!(send(&mut service, &[]).await.status(), 200);
+    let offline = disconnected_client().await;
+    let too_long = "k".repeat(300);
+    for (client, policy, key, status, body) in [
+        (&client, "other", "a", 200, "served"),
+        (&client, "other", "a", 403, "1"),
+        (&client, "other", "", 401, "no key for other"),
+        (&client, "other", &too_long, 422, ""),
+        (&client, "unknown", "a", 501, ""),
+        (&offline, "other", "a", 502, ""),
+    ] {
+        let layer = RateLimitLayer::new(client.clone(), policy, API_KEY);
+        let layer = layer.on_rejection(|rejection| match rejection.cause {
+            RejectionCause::Denied { decision, .. } => {
+                (StatusCode::FORBIDDEN, Json(decision.limit)).into_response()
+            }
+            RejectionCause::MissingKey { policy, .. } => {
+                (StatusCode::UNAUTHORIZED, format!("no key for {policy}")).into_response()
+            }
+            RejectionCause::InvalidInput { .. } => StatusCode::UNPROCESSABLE_ENTITY.into_response(),
+            RejectionCause::Unavailable { .. } => StatusCode::BAD_GATEWAY.into_response(),
+            _ => StatusCode::NOT_IMPLEMENTED.into_response(),
+        });
+
+        let mut service = layer.layer(CountingService::default());
+        let response = send(&mut service, &[("x-api-key", key)]).await;
+        assert_eq!(response.status(), status);
+        assert_eq!(response.body(), body);
+        let has = |name| response.headers().contains_key(name);
+        assert_eq!(has("ratelimit"), matches!(status, 200 | 403), "{status}");
+        assert_eq!(has("retry-after"), matches!(status, 403 | 502), "{status}");
+    }
+}
+
+/// A proxy's responses have hyper's `Incoming` as their body, which has no constructor at all.
+#[tokio::test]
+async fn a_rejection_needs_no_body_from_the_service() {
+    let (_server, client) = start().await;
+    let proxy = tower::service_fn(|_: Request<()>| {
+        std::future::pending::<Result<Response<hyper::body::Incoming>, Infallible>>()
+    });
+    let mut service = RateLimitLayer::new(client, "api", API_KEY).layer(proxy);
     let response = send(&mut service, &[]).await;
-    assert_eq!(response.status(), 403);
-    assert_eq!(response.body(), "limit is 1");
-    assert!(response.headers().contains_key("ratelimit"));
-    assert!(response.headers().contains_key("retry-after"));
+    assert!(response.body().contains("Send the API key"), "{response:?}");
 }
 
 #[tokio::test]
@@ -272,7 +304,10 @@ async fn a_denial_names_its_limit_and_the_hook_gets_its_policy_and_key() {
     );
 
     let mut service = layer
-        .on_denied(|denial| Response::new(format!("{}/{}", denial.policy, denial.key)))
+        .on_rejection(|rejection| match rejection.cause {
+            RejectionCause::Denied { policy, key, .. } => Response::new(format!("{policy}/{key}")),
+            _ => rejection.response(),
+        })
         .layer(CountingService::default());
     assert_eq!(send(&mut service, &alice).await.body(), "other/alice");
 }
@@ -296,23 +331,27 @@ async fn a_blocked_request_is_shown_no_permits_of_any_policy_or_layer() {
 }
 
 #[tokio::test]
-async fn grpc_requests_are_rejected_with_a_grpc_status() {
+async fn only_a_layer_for_grpc_rejects_with_a_grpc_status() {
     let (_server, client) = start().await;
-    let grpc = ("content-type", "application/grpc+proto");
-    for (policy, key, expected) in [
-        ("other", "a", None),
-        ("other", "a", Some("8")),
-        ("other", "", Some("3")),
-        ("unknown", "a", Some("13")),
+    assert!(client.check("other", "spent").await.unwrap().allowed);
+    for (policy, key, http_status, grpc_status) in [
+        ("other", "spent", 429, "8"),
+        ("other", "", 400, "3"),
+        ("unknown", "a", 500, "13"),
     ] {
         let layer = RateLimitLayer::new(client.clone(), policy, API_KEY);
-        let mut service = layer.layer(CountingService::default());
-        let response = send(&mut service, &[grpc, ("x-api-key", key)]).await;
-        assert_eq!(response.status(), 200);
-        let status = response.headers().get("grpc-status");
-        assert_eq!(status.map(|value| value.to_str().unwrap()), expected);
-        let has_message = response.headers().contains_key("grpc-message");
-        assert_eq!(has_message, matches!(expected, Some("8" | "3")));
+        let headers = [("content-type", "application/grpc"), ("x-api-key", key)];
+        let http = send(&mut layer.layer(CountingService::default()), &headers).await;
+        assert_eq!(http.status(), http_status);
+
+        let grpc = send(
+            &mut layer.grpc().layer(CountingService::default()),
+            &headers,
+        )
+        .await;
+        assert_eq!(grpc.status(), 200);
+        assert_eq!(grpc.headers()["grpc-status"], grpc_status);
+        assert!(grpc.headers().contains_key("grpc-message"));
     }
 }
 

@@ -5,16 +5,17 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Router};
 use distributed_rate_limiter::testing::Server;
 use distributed_rate_limiter::{
-    AddressKey, Check, Client, GlobalKey, KeyOverride, Limiter, LimiterOptions, Limits, Policy,
-    PolicySet, RateLimitLayer, RateLimiter, Role,
+    AddressKey, Admitted, Check, Client, GlobalKey, KeyOverride, Limiter, LimiterOptions, Limits,
+    Policy, PolicySet, RateLimitLayer, RateLimiter, Role,
 };
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -22,7 +23,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tonic::Code;
 use tonic::transport::Endpoint;
-use tonic::transport::server::TcpIncoming;
+use tonic::transport::server::{TcpConnectInfo, TcpIncoming};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use tower_service::Service;
@@ -178,6 +179,91 @@ async fn the_permit_is_held_while_the_work_runs_and_returns_however_it_ends() {
 }
 
 #[tokio::test]
+async fn work_that_outlives_a_hang_up_keeps_the_permits_of_all_layers() {
+    let fixture = Fixture::start().await;
+    let (started, mut running) = mpsc::channel(1);
+    let (cancelled, mut handlers) = mpsc::channel(1);
+    let spawn_work = async move |Extension(admitted): Extension<Admitted>| {
+        let (_alive, ended) = oneshot::channel::<()>();
+        cancelled.send(ended).await.unwrap();
+        let job = tokio::spawn(work(started).map(|()| drop(admitted)));
+        job.await.unwrap();
+    };
+    let inner_key = |_: &http::request::Parts| Some("inner".to_owned());
+    let inner = RateLimitLayer::new(fixture.client.clone(), "jobs", inner_key);
+    let app = Router::new().fallback(spawn_work).layer(inner);
+    let address = serve(app.layer(fixture.layer())).await;
+
+    let connection = get(address).await;
+    let handler_ended = handlers.recv().await.unwrap();
+    let work = running.recv().await.unwrap();
+    drop(connection);
+    handler_ended.await.unwrap_err();
+    for key in ["all", "inner"] {
+        let report = fixture.client.usage("jobs", key).await.unwrap();
+        assert_eq!(report.limits[1].used, 1, "{key}");
+    }
+
+    work.send(Ending::Return).unwrap();
+    fixture.wait_for_release().await;
+}
+
+#[tokio::test]
+async fn a_handler_gets_the_decision_and_can_refund_its_request_once() {
+    for limits in ["9/hour", "9/hour, 1 concurrent"] {
+        let policy = Policy::new(limits.parse::<Limits>().unwrap());
+        let server = Server::start([("user", policy.clone()), ("team", policy)]).unwrap();
+        let client = server.client().timeout(HANG_TIMEOUT).connect().await;
+        let client = client.unwrap();
+        let refund_twice = async |Extension(admitted): Extension<Admitted>| {
+            admitted.refund().await.unwrap();
+            admitted.refund().await.unwrap();
+            assert_eq!(admitted.decision().decisions.len(), 2);
+        };
+        let layer = RateLimitLayer::new(client.clone(), "user", GlobalKey).also("team", GlobalKey);
+        let mut app = Router::new()
+            .route("/free", axum::routing::get(refund_twice))
+            .route("/paid", axum::routing::get(async || ()))
+            .layer(layer);
+
+        for path in ["/paid", "/free", "/free"] {
+            let request = Request::get(path).body(Body::empty()).unwrap();
+            assert_eq!(app.call(request).await.unwrap().status(), 200);
+        }
+        for policy in ["user", "team"] {
+            let report = client.usage(policy, "all").await.unwrap();
+            assert_eq!(report.limits[0].used, 1, "{policy} with {limits}");
+        }
+    }
+}
+
+/// An `Arc<Client>` finds the trait's methods first, so they must accept what the client's do.
+#[tokio::test]
+async fn the_trait_has_the_signatures_of_the_client() {
+    let mut policy = Policy::new("9/hour".parse::<Limits>().unwrap());
+    policy.max_pause = Some(Duration::from_secs(3600));
+    let server = Server::start([("api", policy)]).unwrap();
+    let builder = server.client().timeout(HANG_TIMEOUT);
+    let builder = builder.tls(server.credentials(Role::Admin).unwrap());
+    let limiter: Arc<dyn RateLimiter> = Arc::new(builder.connect().await.unwrap());
+
+    let checks = [("api", "a"), ("api", "b")];
+    assert!(limiter.check_all(checks).await.unwrap().allowed);
+    assert_eq!(limiter.check_batch(checks).await.len(), 2);
+    limiter.charge_all(checks).await.unwrap();
+    let granted = limiter.wait_all(checks).await.unwrap();
+    let grant = granted.decision.decisions[0].grant.unwrap();
+    assert_eq!(limiter.refund("api", "a", grant).await.unwrap(), 1);
+    let report = limiter.usage("api", "a").literal(true).await.unwrap();
+    assert_eq!(report.limits[0].used, 3);
+
+    limiter.reset("api", "a").literal(true).await.unwrap();
+    let hour = Duration::from_secs(3600);
+    limiter.pause("api", "a", hour).await.unwrap();
+    assert!(!limiter.check("api", "a").await.unwrap().allowed);
+}
+
+#[tokio::test]
 async fn the_permit_is_back_before_the_last_byte() {
     let fixture = Fixture::start().await;
     for style in STYLES {
@@ -205,18 +291,17 @@ async fn the_permit_is_back_before_the_last_byte() {
 }
 
 #[tokio::test]
-#[expect(
-    clippy::redundant_closure_for_method_calls,
-    reason = "as the guide has it"
-)]
 async fn a_grpc_stream_holds_its_permit_until_it_is_cancelled() {
     let fixture = Fixture::start().await;
     let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
     let url = format!("http://{}", incoming.local_addr().unwrap());
     let (_reporter, service) = tonic_health::server::health_reporter();
-    let layer = fixture.layer().also("jobs", AddressKey::tonic());
+    let address = AddressKey::new(|request| {
+        let peer: &TcpConnectInfo = request.extensions.get()?;
+        Some(peer.remote_addr()?.ip())
+    });
     let server = tonic::transport::Server::builder()
-        .layer(layer.on_denied(|denial| denial.empty_response()))
+        .layer(fixture.layer().also("jobs", address).grpc())
         .add_service(service);
     tokio::spawn(server.serve_with_incoming(incoming));
 

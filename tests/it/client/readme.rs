@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::{env, thread};
 
 use axum::Router;
+use axum::extract::ConnectInfo;
 use axum::routing::get;
 use ratelimit_client::{AddressKey, ClientBuilder, RateLimitLayer};
 
@@ -12,16 +13,20 @@ use crate::support::{DevCluster, eventually, free_address, http};
 const README: &str = include_str!("../../../src/client/README.md");
 
 #[tokio::main]
-async fn example(address: SocketAddr) -> Result<(), Box<dyn std::error::Error>> {
+async fn example(listen: SocketAddr) -> Result<(), Box<dyn std::error::Error>> {
     // This reads RATELIMIT_ENDPOINTS and RATELIMIT_CERTS.
     let client = ClientBuilder::from_env()?.connect().await?;
 
     // The policy `demo` allows each address 10 requests per hour. Behind a load balancer, add
     // `.trusted_proxies(..)` to the key, or all callers will share one limit.
-    let limit = RateLimitLayer::new(client, "demo", AddressKey::axum());
+    let address = AddressKey::new(|request| {
+        let peer: &ConnectInfo<SocketAddr> = request.extensions.get()?;
+        Some(peer.ip())
+    });
+    let limit = RateLimitLayer::new(client, "demo", address);
     let app = Router::new().route("/", get(async || "hello")).layer(limit);
 
-    let listener = tokio::net::TcpListener::bind(address).await?;
+    let listener = tokio::net::TcpListener::bind(listen).await?;
     let service = app.into_make_service_with_connect_info::<SocketAddr>();
     axum::serve(listener, service).await?;
     Ok(())
@@ -36,7 +41,7 @@ fn block(language: &str) -> &'static str {
 #[test]
 fn the_examples_are_those_that_run() {
     let (_, service) = block("rust,no_run").split_once("async fn main()").unwrap();
-    let service = service.replace("\"127.0.0.1:8000\"", "address");
+    let service = service.replace("\"127.0.0.1:8000\"", "listen");
     assert!(include_str!("readme.rs").contains(&service));
 
     // That page is a doctest. The client's own doctests cannot have the embedded limiter.

@@ -1,0 +1,147 @@
+//! What the layer hands to the handler of a request that it has allowed.
+
+use std::fmt;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use ratelimit_core::api::{Admission, AtomicDecision, Check, Error, RateLimiter, take_permits};
+use ratelimit_core::policy::Limits;
+use ratelimit_core::types::Grant;
+
+/// The decision on a request that [`RateLimitLayer`](crate::RateLimitLayer) has allowed, and the
+/// request's concurrency permits.
+///
+/// The layer puts this into the request's extensions, unless it
+/// [skips](crate::RateLimitLayer::skip_if) the request. The permits are held and renewed until the
+/// response has ended **and** every clone has been dropped. So move a clone into any work that can
+/// outlive the handler, which is cancelled when the caller hangs up:
+///
+/// ```
+/// use axum::Extension;
+/// use ratelimit_client::Admitted;
+///
+/// # fn render() -> String { String::new() }
+/// async fn report(Extension(admitted): Extension<Admitted>) -> String {
+///     let job = tokio::task::spawn_blocking(move || {
+///         let _permit = admitted;
+///         render()
+///     });
+///     job.await.expect("rendering does not panic")
+/// }
+/// ```
+///
+/// With nested layers, the handler gets that of the innermost. It keeps the permits of the outer
+/// layers too, but has only its own layer's decision, and refunds only that.
+#[derive(Clone)]
+pub struct Admitted(Arc<Shared>);
+
+struct Shared {
+    decision: AtomicDecision,
+    /// One for each of the decisions.
+    targets: Vec<Target>,
+    limiter: Arc<dyn RateLimiter>,
+    /// `None` once the request has been refunded.
+    admission: Mutex<Option<Admission>>,
+    _outer: Option<Admitted>,
+}
+
+/// What one check of a request is counted under.
+pub(super) struct Target {
+    pub(super) policy: String,
+    pub(super) key: String,
+    /// Those of an inline policy.
+    pub(super) limits: Option<Limits>,
+}
+
+impl Target {
+    pub(super) fn check(&self, cost: u64) -> Check<'_> {
+        let check = Check::new(&self.policy, &self.key).cost(cost);
+        match self.limits.clone() {
+            Some(limits) => check.limits(limits),
+            None => check,
+        }
+    }
+
+    async fn refund(&self, limiter: &impl RateLimiter, grant: Grant) -> Result<u64, Error> {
+        let refund = limiter.refund(&self.policy, &self.key, grant);
+        match self.limits.clone() {
+            Some(limits) => refund.limits(limits).await,
+            None => refund.await,
+        }
+    }
+}
+
+impl Admitted {
+    pub(super) fn new(
+        admission: Admission,
+        targets: Vec<Target>,
+        limiter: Arc<dyn RateLimiter>,
+        outer: Option<Self>,
+    ) -> Self {
+        Self(Arc::new(Shared {
+            decision: admission.decision.clone(),
+            targets,
+            limiter,
+            admission: Mutex::new(Some(admission)),
+            _outer: outer,
+        }))
+    }
+
+    /// Returns the decision. Its `decisions` begin with that of the layer's own policy, and go on
+    /// with those added by [`also`](crate::RateLimitLayer::also).
+    pub fn decision(&self) -> &AtomicDecision {
+        &self.0.decision
+    }
+
+    /// Gives back the request's cost under all of the layer's policies, as for a login that has
+    /// succeeded. That also releases its concurrency permits, so call it when the work is over.
+    ///
+    /// Only the first call has an effect. A degraded or leased decision has nothing to refund. The
+    /// response's `RateLimit` header still shows the count from before the refund.
+    ///
+    /// # Errors
+    /// If a key's owner is unavailable. That key's cost may then stay counted.
+    pub async fn refund(&self) -> Result<(), Error> {
+        let Some(mut admission) = self.0.admission.lock().take() else {
+            return Ok(());
+        };
+        if let Some(reservation) = take_permits(&mut admission) {
+            return Ok(reservation.cancel().await?);
+        }
+
+        let checks = self.0.targets.iter().zip(&self.0.decision.decisions);
+        let refunds = checks
+            .filter_map(|(target, decision)| Some(target.refund(&self.0.limiter, decision.grant?)));
+        for result in join_all(refunds).await {
+            result?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn targets(&self) -> &[Target] {
+        &self.0.targets
+    }
+
+    pub(super) fn holds_permit(&self) -> bool {
+        let admission = self.0.admission.lock();
+        admission.as_ref().is_some_and(Admission::holds_permit)
+    }
+
+    /// Releases the permits and waits for that, unless the application still has a clone.
+    pub(super) async fn release(self) {
+        let admission = Arc::into_inner(self.0).and_then(|last| last.admission.into_inner());
+        if let Some(admission) = admission {
+            admission.release().await;
+        }
+    }
+}
+
+/// Omits the keys.
+impl fmt::Debug for Admitted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Admitted")
+            .field("decision", self.decision())
+            .finish_non_exhaustive()
+    }
+}
