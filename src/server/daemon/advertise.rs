@@ -28,6 +28,26 @@ pub(crate) fn infer(config: &mut NodeConfig) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Fails if the node has seeds, and advertises only IPv6 addresses while it listens on IPv4.
+pub(crate) fn check_ip_version(config: &NodeConfig) -> anyhow::Result<()> {
+    let listen = config.listen;
+    let Some(advertised) = &config.cluster.advertise else {
+        return Ok(());
+    };
+    if config.cluster.join.is_empty() || listen.is_ipv6() {
+        return Ok(());
+    }
+    // A name that does not resolve yet may do so later.
+    let addresses: Vec<SocketAddr> = advertised.to_socket_addrs().into_iter().flatten().collect();
+    anyhow::ensure!(
+        addresses.is_empty() || addresses.iter().any(SocketAddr::is_ipv4),
+        "other nodes cannot reach this one: its address {advertised} has only IPv6, but it listens \
+         on {listen}, which is only IPv4; set `listen` to \"[::]:{}\"",
+        listen.port()
+    );
+    Ok(())
+}
+
 /// Whether `seed` resolves only to addresses of this machine, with this port.
 fn is_local(seed: &str, port: u16) -> bool {
     let addresses: Vec<SocketAddr> = seed.to_socket_addrs().into_iter().flatten().collect();
@@ -46,6 +66,21 @@ mod tests {
         config.cluster.join = seeds.iter().map(|&seed| seed.to_owned()).collect();
         infer(&mut config).map_err(|error| error.to_string())?;
         Ok(config.cluster.advertise)
+    }
+
+    #[test]
+    fn a_node_that_listens_on_ipv4_cannot_advertise_ipv6() {
+        let check = |listen: &str, advertised: &str| {
+            let mut config = NodeConfig::default();
+            config.listen = listen.parse().unwrap();
+            config.cluster.join = vec![advertised.to_owned()];
+            config.cluster.advertise = Some(advertised.to_owned());
+            check_ip_version(&config).map_err(|error| error.to_string())
+        };
+        let error = check("0.0.0.0:7400", "[2001:db8::1]:7400").unwrap_err();
+        assert!(error.contains("set `listen` to \"[::]:7400\""), "{error}");
+        assert_eq!(check("[::]:7400", "[2001:db8::1]:7400"), Ok(()));
+        assert_eq!(check("0.0.0.0:7400", "203.0.113.7:7400"), Ok(()));
     }
 
     #[test]

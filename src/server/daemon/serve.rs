@@ -155,6 +155,7 @@ fn prepare(mut config: NodeConfig) -> anyhow::Result<Prepared> {
     // Certificates may be generated in the directory before its store is opened.
     check_magic_number(&config.data_dir)?;
     advertise::infer(&mut config)?;
+    advertise::check_ip_version(&config)?;
     let mut watcher = PolicyFileWatcher::start(PolicyFile::new(&config.policies));
     let policies = match watcher.load() {
         // With no stored policies to fall back on, fail before creating any files.
