@@ -363,6 +363,7 @@ impl CallDriver {
                     RequestBody::SetOverride { .. }
                     | RequestBody::PatchOverride { .. }
                     | RequestBody::DeleteOverride { .. }
+                    | RequestBody::LiftDenialBlock { .. }
                     | RequestBody::Pause { .. } => Some(Revocation::Refund),
                     _ => None,
                 };

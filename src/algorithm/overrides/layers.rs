@@ -119,6 +119,16 @@ impl Layers {
             .map_or(0, |block| block.until.ms_since(now))
     }
 
+    /// The block that `block_for` has imposed, whether or not it is in force.
+    pub fn denial_block(&self, now: SlotTime) -> Option<KeyOverride> {
+        let block = self.blocks.live(now).denial?;
+        Some(KeyOverride {
+            expires_in_ms: left_ms(block.until, now),
+            automatic: true,
+            ..KeyOverride::blocked()
+        })
+    }
+
     /// The time left of a pause, or 0.
     #[inline]
     pub fn pause_ms(&self, now: SlotTime) -> u64 {
@@ -279,7 +289,7 @@ impl Layers {
         self.blocks.pause_until = None;
     }
 
-    pub(crate) const fn lift_denial_block(&mut self) {
+    pub const fn lift_denial_block(&mut self) {
         self.blocks.denial = None;
     }
 

@@ -19,7 +19,9 @@ const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
         RequestBody::Reset { .. } => "usage.reset",
         RequestBody::SetUsage { .. } => "usage.set",
         RequestBody::SetOverride { .. } | RequestBody::PatchOverride { .. } => "override.set",
-        RequestBody::DeleteOverride { .. } => "override.delete",
+        RequestBody::DeleteOverride { .. } | RequestBody::LiftDenialBlock { .. } => {
+            "override.delete"
+        }
         RequestBody::Pause { .. } => "key.pause",
         RequestBody::Check(_)
         | RequestBody::Peek(_)

@@ -205,6 +205,7 @@ impl Request for Command {
             | RequestBody::SetOverride { .. }
             | RequestBody::PatchOverride { .. }
             | RequestBody::DeleteOverride { .. }
+            | RequestBody::LiftDenialBlock { .. }
             | RequestBody::SetUsage { .. } => SideEffect::AtMostOnce,
         }
     }

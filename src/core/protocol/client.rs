@@ -223,6 +223,12 @@ pub enum RequestBody<'a> {
         /// The tag of the routes that the client has, if any.
         known_tag: Option<u64>,
     },
+    /// Lifts the block that `block_for` has imposed, even if it is suspended, and no other block.
+    /// Otherwise like `DeleteOverride`.
+    LiftDenialBlock {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+    },
 }
 
 impl<'a> RequestBody<'a> {
@@ -284,6 +290,7 @@ impl<'a> RequestBody<'a> {
             | Self::Usage { .. }
             | Self::GetOverride { .. }
             | Self::DeleteOverride { .. }
+            | Self::LiftDenialBlock { .. }
             // These have no key.
             | Self::ReplicaRoutes { .. }
             | Self::List(_)
@@ -305,6 +312,7 @@ impl<'a> RequestBody<'a> {
             | Self::SetOverride { target, .. }
             | Self::PatchOverride { target, .. }
             | Self::DeleteOverride { target, .. }
+            | Self::LiftDenialBlock { target }
             | Self::GetOverride { target }
             | Self::Pause { target, .. }
             | Self::SetUsage { target, .. } => Some(target),

@@ -46,6 +46,11 @@ impl ListRequest {
 pub enum ListFilter {
     Overrides(OverrideFilter),
     Usage(UsageFilter),
+    /// The blocks that `block_for` has imposed, as overrides. This includes those that are
+    /// suspended, or that lie beneath another block.
+    DenialBlocks {
+        policy: String,
+    },
 }
 
 impl ListFilter {
@@ -55,6 +60,7 @@ impl ListFilter {
         let policy = match self {
             Self::Overrides(filter) => filter.policy.as_deref().unwrap_or_default(),
             Self::Usage(filter) => &filter.policy,
+            Self::DenialBlocks { policy } => policy,
         };
         if policy.len() > MAX_POLICY_NAME_BYTES {
             return invalid(format!(

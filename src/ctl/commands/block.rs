@@ -2,19 +2,25 @@
 
 use std::time::Duration;
 
-use ratelimit_core::policy::{KeyOverride, OverridePatch};
+use ratelimit_client::Client;
+use ratelimit_client::admin::LimitInspection;
+use ratelimit_core::api::{Error, Key, KeyBackend as _, KeyTarget};
+use ratelimit_core::policy::{KeyOverride, LimitKind, OverridePatch};
+use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::client::Namespace;
+use ratelimit_core::protocol::listing::{ListEntry, ListFilter, ListRequest};
 use ratelimit_server::json::{OverrideBody, OverrideChangeBody};
 use serde::Serialize;
 
 use super::inspect::inspect_key;
 use super::overrides::args::{Target, TargetArgs, parse_expiry};
 use super::overrides::describe_override;
-use crate::connect::Connector;
+use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
-use crate::format::{duration, millis};
+use crate::format::{duration, millis, plural};
 use crate::output::{Output, Page, RED, Render, eprint_line};
 use crate::pattern_key::Removal;
+use crate::retry::retry;
 
 const BLOCK_HELP: &str = "\
 Examples:
@@ -36,6 +42,7 @@ Requires an admin certificate.";
 const UNBLOCK_HELP: &str = "\
 Examples:
   ratelimitctl unblock api user-666
+  ratelimitctl unblock login --from-block-for
 
 This command lifts a block that an admin has set, and it ends a pause. It also lifts an automatic \
 block, which a policy with the setting `block_for` imposes when it denies a key.
@@ -115,15 +122,28 @@ impl Render for BlockOutput {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = UNBLOCK_HELP)]
+#[command(mut_arg("key", |key| key.required_unless_present("from_block_for")))]
 pub(crate) struct UnblockArgs {
     #[command(flatten)]
     target: TargetArgs,
+    /// Lift the blocks that `block_for` has imposed on all keys of the policy, instead of naming KEY
+    ///
+    /// Pauses, and blocks that an admin has set, stay as they are.
+    #[arg(long, conflicts_with_all = ["key", "key_hash", "literal"])]
+    from_block_for: bool,
 }
 
 impl UnblockArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let target = self.target.get();
         let (policy, key) = target.parts();
+        if self.from_block_for {
+            let lift = async |client: &Client| lift_denial_blocks(client, policy).await;
+            let lifted = connector.with_admin_client(lift).await?;
+            output.print(&UnblockPolicyOutput { policy, lifted })?;
+            return Ok(Exit::Success);
+        }
+
         let block = connector
             .with_admin_client(async |client| {
                 let call = client.unblock(policy, key);
@@ -131,12 +151,19 @@ impl UnblockArgs {
             })
             .await?;
         let is_inline = Namespace::split(policy).is_some();
-        let blocked_by_file = !is_inline && inspect_key(connector, policy, key).await?.blocked;
+        let (blocked_by_file, limits) = if is_inline {
+            (false, Vec::new())
+        } else {
+            let state = inspect_key(connector, policy, key).await?;
+            (state.blocked, state.limits)
+        };
+        let exhausted = limits.into_iter().filter(is_exhausted);
         let removal = self.target.removal(block.is_some());
         output.print(&UnblockOutput {
             target: self.target.get().shown(connector).await,
             lifted: block.is_some(),
             blocked_by_file,
+            exhausted_limits: exhausted.map(|limit| limit.limit).collect(),
             removal,
         })?;
         Ok(if blocked_by_file {
@@ -147,6 +174,70 @@ impl UnblockArgs {
     }
 }
 
+/// A concurrency limit does not count, because it starts no block.
+fn is_exhausted(limit: &LimitInspection) -> bool {
+    limit.kind != LimitKind::Concurrency && limit.used >= limit.permits
+}
+
+/// Lifts every block that the `block_for` of `policy` has imposed, and returns their number.
+async fn lift_denial_blocks(client: &Client, policy: &str) -> Result<u64, Error> {
+    let mut request = ListRequest {
+        filter: ListFilter::DenialBlocks {
+            policy: policy.to_owned(),
+        },
+        cursor: None,
+    };
+    let mut lifted = 0;
+    loop {
+        let read_page = async || -> Result<_, Error> {
+            let call = call::key::list(request.clone());
+            let response = client.execute(call.request(), REQUEST_TIMEOUT).await?;
+            Ok(call.result(response)?)
+        };
+        let (entries, next) = retry(read_page).await?;
+        for entry in entries {
+            let ListEntry::Override(entry) = entry else {
+                return Err(Error::UnexpectedResponse);
+            };
+            // A secret key is listed by its hash.
+            let key = entry.key.parse().map_or(Key::Text(&entry.key), Key::Hash);
+            let target = KeyTarget::new(policy, key);
+            let lift = async || -> Result<bool, Error> {
+                let call = call::key::lift_denial_block(target.to_wire()?);
+                let response = client.execute(call.request(), REQUEST_TIMEOUT).await?;
+                Ok(call.result(response)?)
+            };
+            lifted += u64::from(retry(lift).await?);
+        }
+        if next.is_none() {
+            return Ok(lifted);
+        }
+        request.cursor = next;
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct UnblockPolicyOutput<'a> {
+    policy: &'a str,
+    lifted: u64,
+}
+
+impl Render for UnblockPolicyOutput<'_> {
+    fn render(&self, page: &mut Page) {
+        let blocks = plural(self.lifted, "block");
+        let policy = self.policy;
+        page.line(&format!(
+            "lifted {blocks} that `block_for` had imposed under policy {policy}"
+        ));
+        if self.lifted > 0 {
+            page.line(
+                "the keys keep their usage, so a new denial can block one again; to clear a key's \
+                 usage, use `ratelimitctl reset`",
+            );
+        }
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct UnblockOutput {
     #[serde(flatten)]
@@ -154,6 +245,8 @@ struct UnblockOutput {
     /// Whether there was a block to lift.
     lifted: bool,
     blocked_by_file: bool,
+    /// The limits of which the key has no permit left.
+    exhausted_limits: Vec<String>,
     #[serde(skip)]
     removal: Removal,
 }
@@ -169,6 +262,14 @@ impl Render for UnblockOutput {
         } else {
             page.line(&format!("{target} was not blocked"));
             self.removal.render(page);
+        }
+        if !self.exhausted_limits.is_empty() {
+            let limits = self.exhausted_limits.join(", ");
+            page.line(&format!(
+                "the key still has no permit left of {limits}, and a denial starts a new block if \
+                 the policy has `block_for`"
+            ));
+            page.line("to clear its usage, use `ratelimitctl reset`");
         }
     }
 }

@@ -210,6 +210,7 @@ impl CommandHandler<'_> {
             RequestBody::DeleteOverride { target, layer } => {
                 self.delete_override(target, *layer, on_evicted)
             }
+            RequestBody::LiftDenialBlock { target } => self.lift_denial_block(target, on_evicted),
             RequestBody::Pause {
                 target,
                 duration_ms,
@@ -528,6 +529,27 @@ impl CommandHandler<'_> {
         if let (Err(unknown_policy), None) = (found, &lifted) {
             return Err(unknown_policy.into());
         }
+        self.waiters.wake(query.id);
+        policy.counters.record_override_change(false);
+        Ok(PendingResponse::new(
+            ResponseBody::ReplacedOverride(lifted),
+            barrier,
+        ))
+    }
+
+    /// See [`RequestBody::LiftDenialBlock`].
+    fn lift_denial_block(
+        &self,
+        target: &PolicyKey<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        self.check_available(target)?;
+        configured_name(&target.policy)?;
+        let policy = self.resolver.find_policy(&target.plain_policy())?;
+        let query = self.resolver.command_query(&policy, target)?;
+        let (lifted, barrier) =
+            self.keys
+                .change_synced(query, on_evicted, key::lift_denial_block)?;
         self.waiters.wake(query.id);
         policy.counters.record_override_change(false);
         Ok(PendingResponse::new(

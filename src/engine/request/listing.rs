@@ -80,6 +80,9 @@ impl<'a> Listing<'a> {
                 let selected = layers.filter(|&other| layer.is_none_or(|layer| layer == other));
                 (policy.as_ref(), selected.map(Property::Layer).collect())
             }
+            ListFilter::DenialBlocks { policy } => {
+                (Some(policy), vec![Property::Layer(OverrideLayer::Block)])
+            }
             ListFilter::Usage(filter) => {
                 let named = vec![Property::Text, Property::Address, Property::Hash];
                 (Some(&filter.policy), named)
@@ -133,6 +136,9 @@ impl<'a> Listing<'a> {
 
     fn validate(&self) -> Result<(), WireError> {
         self.request.filter.validate()?;
+        if let ListFilter::DenialBlocks { policy } = &self.request.filter {
+            self.policies.named(policy)?;
+        }
         if let ListFilter::Usage(UsageFilter { policy, .. }) = &self.request.filter
             && !self.policies.named(policy)?.policy.store_keys
         {
@@ -231,6 +237,15 @@ impl<'a> Listing<'a> {
                         self.registry.conceal(&entry.policy, &mut entry.key);
                         page.push(ListEntry::Override(entry));
                     }
+                }
+            }
+            ListFilter::DenialBlocks { policy } => {
+                if let Some(name) = key.state.name().filter(|name| name.policy == *policy)
+                    && let Some(block) = key.state.layers().denial_block(key.at)
+                {
+                    let mut entry = name.entry(block);
+                    self.registry.conceal(&entry.policy, &mut entry.key);
+                    page.push(ListEntry::Override(entry));
                 }
             }
             ListFilter::Usage(filter) => {

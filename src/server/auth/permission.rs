@@ -63,6 +63,7 @@ impl<'a> Permission<'a> {
             RequestBody::SetOverride { target, .. }
             | RequestBody::PatchOverride { target, .. }
             | RequestBody::DeleteOverride { target, .. }
+            | RequestBody::LiftDenialBlock { target }
             | RequestBody::GetOverride { target }
             | RequestBody::SetUsage { target, .. } => Self::Administer(target.policy.name()),
 

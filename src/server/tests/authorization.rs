@@ -220,6 +220,7 @@ fn operations() -> Vec<(Right, Vec<Call>)> {
             Http("GET /v1/overrides/api?key=blocked", ""),
         ]),
         (PolicyAdmin, vec![
+            Quic(Body::LiftDenialBlock { target: key("blocked") }),
             Quic(Body::DeleteOverride { target: key("blocked"), layer: OverrideLayer::Block }),
             Http("DELETE /v1/overrides/api/blocked?layer=block", ""),
             Http("DELETE /v1/overrides/api?key=blocked&layer=block", ""),

@@ -200,6 +200,56 @@ fn unblock_lifts_a_block_after_a_denial_and_keeps_the_override() {
 }
 
 #[test]
+fn unblock_names_reset_if_the_key_has_no_permit_left() {
+    let server = InProcessNode::from_toml(POLICIES);
+    let names_reset = |key| {
+        let unblocked = server.ctl(&["unblock", "login", key]);
+        text(&unblocked.stdout).contains("ratelimitctl reset")
+    };
+    assert_eq!(exit(&server, "check login spent"), 0);
+    assert_eq!(exit(&server, "check login spent"), 1);
+    assert!(names_reset("spent"));
+    run(&server, "block login fresh");
+    assert!(!names_reset("fresh"));
+}
+
+#[test]
+fn one_command_lifts_only_the_blocks_from_block_for_even_while_they_are_suspended() {
+    for secret_keys in [false, true] {
+        let policy = format!("[policy.login]\nsecret_keys = {secret_keys}\n");
+        let server =
+            InProcessNode::from_toml(&format!("{policy}limit = '1/hour'\nblock_for = '1day'"));
+        let dir = TempDir::new().unwrap();
+        let apply = |settings: &str| {
+            let path = dir.path().join("limits.toml");
+            fs::write(&path, format!("{policy}{settings}")).unwrap();
+            server.ctl(&["policy", "apply", path.to_str().unwrap(), "--yes"])
+        };
+        for key in ["victim", "paused", "banned"] {
+            let check = format!("check login {key}");
+            assert_eq!([exit(&server, &check), exit(&server, &check)], [0, 1]);
+        }
+        run(&server, "pause login paused 1hour");
+        run(&server, "block login banned");
+
+        let applied = apply("limit = '9/hour'");
+        let advice = "`ratelimitctl unblock login --from-block-for`";
+        assert!(text(&applied.stderr).contains(advice), "{applied:?}");
+        assert_eq!(run(&server, "unblock login --from-block-for")["lifted"], 3);
+        assert_eq!(run(&server, "unblock login --from-block-for")["lifted"], 0);
+
+        assert!(
+            apply("limit = '9/hour'\nblock_for = '1day'")
+                .status
+                .success()
+        );
+        assert_eq!(exit(&server, "check login victim"), 0);
+        assert_eq!(exit(&server, "check login paused"), 1);
+        assert_eq!(exit(&server, "check login banned"), 1);
+    }
+}
+
+#[test]
 fn set_changes_only_what_it_names_and_says_what_hides_it() {
     let server = InProcessNode::from_toml(POLICIES);
     let plan = run(&server, "override set api acme --tier pro");

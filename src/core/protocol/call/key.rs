@@ -204,6 +204,14 @@ pub fn delete_override(
     }
 }
 
+/// The result is whether `block_for` had blocked the key.
+pub fn lift_denial_block(target: PolicyKey<'_>) -> ClientCall<'_, bool> {
+    call! {
+        RequestBody::LiftDenialBlock { target },
+        ResponseBody::ReplacedOverride(old) => old.is_some(),
+    }
+}
+
 /// The result is a page's entries, and the cursor of the next page.
 pub fn list(request: ListRequest) -> ClientCall<'static, (Vec<ListEntry>, Option<Cursor>)> {
     call! {

@@ -269,6 +269,7 @@ async fn replace(
     yes: bool,
 ) -> Result<(ActivePolicies, DiffOutput), CliError> {
     let diff = DiffOutput::new(active, changes);
+    let old = parse(active)?;
     if !diff.changes.is_empty() {
         if !yes {
             output::eprint_line(diff.to_plain_text(None).trim_end());
@@ -297,6 +298,7 @@ async fn replace(
              would undo it; make the same change there"
         ));
     }
+    note_remaining_blocks(&old, &diff.changes);
     let outdated = outdated_nodes(&replies, PolicyHash(applied.hash));
     if !outdated.is_empty() {
         let names = outdated.iter().map(|node| {
@@ -315,6 +317,23 @@ async fn replace(
         ..DiffOutput::new(&applied, diff.changes)
     };
     Ok((applied, diff))
+}
+
+/// Says how to lift the blocks that the `old` form of each changed policy may have imposed.
+fn note_remaining_blocks(old: &PolicySet, changes: &[PolicyChange]) {
+    let changed = changes.iter().filter(|it| it.change == ChangeKind::Changed);
+    for name in changed.filter_map(|it| it.policy.as_ref()) {
+        if old
+            .policies
+            .get(name)
+            .is_some_and(|it| it.block_for.is_some())
+        {
+            output::eprint_line(&format!(
+                "note: this change lifts no block that `block_for` has imposed under policy \
+                 {name}; to lift them, run `ratelimitctl unblock {name} --from-block-for`"
+            ));
+        }
+    }
 }
 
 fn explain_failure(error: Error) -> CliError {

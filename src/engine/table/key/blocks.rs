@@ -17,7 +17,7 @@ pub(crate) fn known_block(key: &mut LockedKey<'_>) -> Option<NoVerdict> {
 }
 
 /// The time left of the block that `block_for` has imposed. Removing `block_for` from the
-/// policy lifts it.
+/// policy suspends it.
 #[inline]
 pub(super) fn blocked_ms(key: &LockedKey<'_>, index: Option<RecordIndex>) -> u64 {
     if key.query.policy.block_for.is_none() {

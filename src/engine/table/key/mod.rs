@@ -47,7 +47,9 @@ pub(crate) use checks::{check, check_prefetched, peek};
 pub(crate) use leases::lease;
 pub(crate) use locked::LockedKey;
 pub(crate) use names::refresh_name;
-pub(crate) use overrides::{change_override, lift_inline_pause, overrides_in_force, pause};
+pub(crate) use overrides::{
+    change_override, lift_denial_block, lift_inline_pause, overrides_in_force, pause,
+};
 pub(crate) use quarantine::may_be_quarantined;
 pub(crate) use reads::{inspect, limits, usage};
 pub(crate) use reservations::reserve;

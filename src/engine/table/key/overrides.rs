@@ -98,6 +98,22 @@ pub(crate) fn lift_inline_pause(
     Ok((pause, commit_seq))
 }
 
+/// Like [`change_override`], to lift only the block that `block_for` has imposed.
+pub(crate) fn lift_denial_block(
+    key: &mut LockedKey<'_>,
+) -> Result<(Option<KeyOverride>, Option<u64>), UpdateError> {
+    let found = key.find()?;
+    let block = key.layers(found).denial_block(key.now);
+    let Some(index) = found.filter(|_| block.is_some()) else {
+        return Ok((None, key.confirm_ownership()));
+    };
+    let effective = EffectiveLimits::of(key, found);
+    quarantine::expire_or_refuse_write(key, found, &effective)?;
+
+    change_layers(key, index, Layers::lift_denial_block);
+    Ok((block, key.record_rewrite(index)))
+}
+
 pub(super) fn change_layers(
     key: &mut LockedKey<'_>,
     index: RecordIndex,
