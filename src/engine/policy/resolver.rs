@@ -8,7 +8,7 @@ use ratelimit_algorithm::KeyNameRef;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::DescriptorRules;
 use ratelimit_core::policy::{Durability, PolicySet, RawLimit};
-use ratelimit_core::protocol::client::{CheckRequest, Namespace, PolicyKey, PolicyRef};
+use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, PolicyRef};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{KeyHash, RawKeyHash, Slot, validate_key};
@@ -95,22 +95,7 @@ impl Resolver {
             return Some(hash);
         }
         let policies = self.policies.current();
-        let (name, is_inline) = match target.policy {
-            PolicyRef::Inline { name, .. } => (name, true),
-            // A name with a namespace, such as `http/api`, is that of an inline limit.
-            PolicyRef::Named(name) => match Namespace::split(name) {
-                Some((_, short_name)) => (short_name, true),
-                None => (name, false),
-            },
-        };
-        let is_secret = match policies.named(name) {
-            Ok(active) => active.policy.is_secret(target.key),
-            Err(_) if is_inline => false,
-            // A misspelt name must not put a secret in the log.
-            Err(_) => policies
-                .all()
-                .any(|active| active.policy.is_secret(target.key)),
-        };
+        let is_secret = policies.is_secret(&target.policy, target.key);
         let hasher = self.policies.hasher();
         (is_secret || KeyHash::matches(target.key))
             .then(|| hasher.show(hasher.key(&self.ipv6_prefix().group(target.key))))

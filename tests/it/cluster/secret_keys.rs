@@ -478,3 +478,29 @@ async fn an_inline_limit_keeps_the_secrets_of_the_policy_with_its_name() {
     assert!(!test.cluster.node(0).log().wait_for_end().contains(MARK));
     assert!(!contains(&test.cluster.data(0), MARK));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn a_limit_from_envoy_keeps_the_secrets_of_its_rule() {
+    let policies = format!("allow_inline_limits = true\n{}", secret_policies());
+    let test = Deployment::start(1, &policies).await;
+    let descriptor = json!({
+        "entries": [{"key": "authorization", "value": format!("Bearer {MARK}")}],
+        "limit": {"requests_per_unit": 1, "unit": "HOUR"},
+    });
+    let request = json!({"domain": "edge", "descriptors": [descriptor]}).to_string();
+    for status in [200, 429] {
+        let reply = test.http(0, CLIENT_TOKEN, "POST /json", &request);
+        assert_eq!(reply.status, status, "{reply:?}");
+    }
+
+    let listing = test.ctl("debug hot", 0);
+    let denied = &test.read("/v1/hot-keys")["denied"][0];
+    assert_eq!(denied["policy"], "envoy/hour");
+    let hash = denied["key"].as_str().unwrap();
+    assert!(
+        KeyHash::matches(hash) && listing.contains(hash),
+        "{listing}"
+    );
+    assert!(!test.backup_contains(MARK));
+}

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
-use ratelimit_core::policy::address::longest_range;
-use ratelimit_core::policy::descriptors::DescriptorRules;
+use ratelimit_core::policy::address::{is_address, longest_range};
+use ratelimit_core::policy::descriptors::{DescriptorRules, RuleAction};
 use ratelimit_core::policy::longest_prefix::longest_prefix;
 use ratelimit_core::policy::{Durability, Limits, MAX_POLICY_NAME_BYTES, Policy, PolicySet};
-use ratelimit_core::protocol::client::Namespace;
+use ratelimit_core::protocol::client::{Namespace, PolicyRef};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{KeyHash, Slot};
@@ -101,6 +101,8 @@ pub struct PolicySnapshot {
     max_inline_pause: Option<Duration>,
     descriptors: Arc<DescriptorRules>,
     has_shadow_limits: bool,
+    /// Whether any Envoy rule names a policy with `secret_keys`.
+    has_secret_descriptors: bool,
     /// Whether the cluster may have newer policies.
     is_stale: AtomicBool,
 }
@@ -113,11 +115,34 @@ impl PolicySnapshot {
         })
     }
 
-    /// Whether the configured policy `name` has `secret_keys`. An inline policy of that name has them
-    /// too, because its callers send the same keys.
-    pub(crate) fn has_secret_keys(&self, name: &str) -> bool {
+    /// Whether the policy `name` has secret keys. Only an inline policy has a `namespace`.
+    ///
+    /// An inline policy has them if the configured policy of its name does, because its callers
+    /// send the same keys. Envoy's are named after a unit of time and shared by all rules, so they
+    /// have them if the policy of any rule does.
+    pub(crate) fn has_secret_keys(&self, namespace: Option<Namespace>, name: &str) -> bool {
+        if namespace == Some(Namespace::Envoy) {
+            return self.has_secret_descriptors;
+        }
         let active = self.by_name.get(name);
         active.is_some_and(|active| active.policy.secret_keys)
+    }
+
+    /// Whether the text of `key` must be hidden under `policy`, which need not exist.
+    pub(crate) fn is_secret(&self, policy: &PolicyRef<'_>, key: &str) -> bool {
+        let has_secret_keys = match *policy {
+            PolicyRef::Inline {
+                namespace, name, ..
+            } => self.has_secret_keys(Some(namespace), name),
+            PolicyRef::Named(name) => match Namespace::split(name) {
+                // A name with a namespace, such as `http/api`, is that of an inline limit.
+                Some((namespace, name)) => self.has_secret_keys(Some(namespace), name),
+                None if self.by_name.contains_key(name) => self.has_secret_keys(None, name),
+                // A misspelt name must not put a secret in the log.
+                None => self.all().any(|active| active.policy.secret_keys),
+            },
+        };
+        has_secret_keys && !is_address(key)
     }
 
     pub fn set_stale(&self, is_stale: bool) {
@@ -222,9 +247,11 @@ impl PolicyRegistry {
     /// limit, `policy` includes the namespace.
     pub(crate) fn conceal(&self, policy: &str, key: &mut String) {
         let snapshot = self.current();
-        let name = Namespace::split(policy).map_or(policy, |(_, name)| name);
-        let active = snapshot.by_name.get(name);
-        if active.is_some_and(|active| active.policy.is_secret(key)) && !KeyHash::matches(key) {
+        let has_secret_keys = match Namespace::split(policy) {
+            Some((namespace, name)) => snapshot.has_secret_keys(Some(namespace), name),
+            None => snapshot.has_secret_keys(None, policy),
+        };
+        if has_secret_keys && !is_address(key) && !KeyHash::matches(key) {
             *key = self.hasher.show(self.hasher.key(key)).to_string();
         }
     }
@@ -249,6 +276,7 @@ impl PolicyRegistry {
             has_shadow_limits: by_name
                 .values()
                 .any(|policy| policy.trial_started_ms.is_some()),
+            has_secret_descriptors: has_secret_descriptors(set),
             by_name,
             max_policies: set.max_policies,
             allow_inline_limits: set.allow_inline_limits,
@@ -281,6 +309,17 @@ impl PolicyRegistry {
             .map(|policy| policy.counters.snapshot(&policy.name));
         inline.into_iter().chain(configured).collect()
     }
+}
+
+fn has_secret_descriptors(set: &PolicySet) -> bool {
+    let domains = set.descriptors.domains();
+    let mut rules = domains.flat_map(|(_, domain)| domain.rules());
+    rules.any(|rule| match &rule.action {
+        RuleAction::Limit { policy, .. } => {
+            set.policies.get(policy).is_some_and(|it| it.secret_keys)
+        }
+        RuleAction::Unlimited | RuleAction::Blocked => false,
+    })
 }
 
 /// The longest window of any policy, file override or tier in `set`.
