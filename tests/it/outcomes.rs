@@ -382,3 +382,25 @@ async fn many_made_up_names_hide_no_name_that_is_sent_often() {
     caller.post(TOKEN, "/v1/batch", &json!({"requests": requests}));
     caller.until_status_says("(280 in the last 30 s: 240 for `chekout`", || {});
 }
+
+#[tokio::test]
+#[ignore = "takes long (tools/test --all)"]
+async fn a_restricted_token_is_not_blamed_for_a_policy_that_does_not_exist() {
+    let mut caller = Caller::start(ONE_POLICY, "").await;
+    let named = json!({"key": "k"});
+    let inline = json!({"key": "k", "limit": "1/s"});
+    for (body, reason) in [
+        (&named, "(unknown) unknown_policy"),
+        (&inline, "(unknown) not_permitted"),
+    ] {
+        let reply = caller.post(SHOP_TOKEN, "/v1/check/chekout", body);
+        assert_eq!(reply.status, 403, "{reply:?}");
+        caller.assert_counted(&["(unknown) failed", reason, "access refused"]);
+    }
+
+    let status = caller.until_status_says("for `chekout` from `shop`", || {
+        caller.post(SHOP_TOKEN, "/v1/check/chekout", &named);
+    });
+    assert!(status.contains("their policy does not exist"), "{status}");
+    assert!(!status.contains("token's `policies`"), "{status}");
+}

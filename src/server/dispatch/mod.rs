@@ -549,12 +549,25 @@ impl Dispatcher {
 
     /// Fails unless `caller` may check keys of `policy`. That is a failed check if the caller has a
     /// valid credential. Otherwise it is a stranger, who must not be able to set off an alert.
+    ///
+    /// If no such policy exists, the operator is told that, because permitting it would not help.
+    /// The caller gets the same error either way. The name of an inline limit needs no policy.
     #[inline]
-    pub(crate) fn authorize_check(&self, caller: &Caller, policy: &str) -> Result<(), AccessError> {
+    pub(crate) fn authorize_check(
+        &self,
+        caller: &Caller,
+        policy: &str,
+        is_inline: bool,
+    ) -> Result<(), AccessError> {
         let verdict = caller.authorize(Permission::Check(policy));
         if verdict.is_err() && caller.has_credential() {
+            let reason = if is_inline || self.policies(|it| it.has_policy(policy)) {
+                FailureReason::NotPermitted
+            } else {
+                FailureReason::UnknownPolicy
+            };
             let dispatcher = self.for_caller(caller.clone(), Hop::Client);
-            dispatcher.record_failure(FailureReason::NotPermitted, policy);
+            dispatcher.record_failure(reason, policy);
         }
         verdict
     }

@@ -99,6 +99,10 @@ impl GrpcCheck {
         self.target.get().policy.name()
     }
 
+    pub(super) fn is_inline(&self) -> bool {
+        matches!(self.target.get().policy, PolicyRef::Inline { .. })
+    }
+
     pub(super) const fn cost(&self) -> u64 {
         self.cost
     }

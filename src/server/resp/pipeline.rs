@@ -188,7 +188,7 @@ impl<'a> Pipeline<'a> {
             RespCommand::RateLimit => self.push_rate_limit(arguments, session)?,
             RespCommand::Throttle => {
                 self.dispatcher
-                    .authorize_check(session.caller()?, THROTTLE_POLICY)?;
+                    .authorize_check(session.caller()?, THROTTLE_POLICY, true)?;
                 self.push_throttle(arguments)?;
             }
             RespCommand::Delete => {
@@ -227,7 +227,8 @@ impl<'a> Pipeline<'a> {
             _ => return Err(RespError::Arity("ratelimit")),
         };
         let policy = parse_str(arguments.get(1))?;
-        self.dispatcher.authorize_check(session.caller()?, policy)?;
+        self.dispatcher
+            .authorize_check(session.caller()?, policy, false)?;
         self.checks.push(PipelinedCheck {
             policy: CheckPolicy::Named(policy),
             key: parse_str(arguments.get(2))?,

@@ -155,9 +155,9 @@ impl EnvoyService {
             if let DescriptorAction::Consume(check)
             | DescriptorAction::Report(check)
             | DescriptorAction::Refund(check) = action
-                && let Err(error) = self
-                    .dispatcher
-                    .authorize_check(&caller, check.policy_name())
+                && let Err(error) =
+                    self.dispatcher
+                        .authorize_check(&caller, check.policy_name(), check.is_inline())
             {
                 return Ok(self.refuse(count, &error.into()));
             }

@@ -133,7 +133,7 @@ async fn decide_one(request: ApiRequest, method: Method, body: Body, mode: Check
 
     let policy = decode_path(request.path_after(path))?;
     match mode {
-        CheckMode::Consume => request.authorize_check(&policy)?,
+        CheckMode::Consume => request.authorize_check(&policy, params.limit.is_some())?,
         CheckMode::Peek => request.caller.authorize(Permission::Check(&policy))?,
     }
     let timeout = api.timeout(&params);
@@ -357,7 +357,7 @@ fn authorized_request<'a, 'body>(
     request: &'body ApiRequest,
     check: &'a mut CheckBody<'body>,
 ) -> Result<CheckRequest<'a>, ApiError> {
-    request.authorize_check(&check.policy)?;
+    request.authorize_check(&check.policy, check.limit.is_some())?;
 
     // A derived key is stored in `check`, so that the result can borrow it like any other.
     let KeyField(key) = match &mut check.key {

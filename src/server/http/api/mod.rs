@@ -141,8 +141,10 @@ impl ApiRequest {
     }
 
     /// Fails unless the caller may check keys of `policy`.
-    fn authorize_check(&self, policy: &str) -> Result<(), ApiError> {
-        Ok(self.dispatcher.authorize_check(&self.caller, policy)?)
+    fn authorize_check(&self, policy: &str, is_inline: bool) -> Result<(), ApiError> {
+        Ok(self
+            .dispatcher
+            .authorize_check(&self.caller, policy, is_inline)?)
     }
 
     fn query(&self, allowed: &[Param]) -> Result<QueryParams<'_>, ApiError> {
