@@ -1,5 +1,6 @@
 //! Formats numbers, IDs and untrusted text for display.
 
+use std::hash::{DefaultHasher, Hasher as _};
 use std::time::Duration;
 
 use bytesize::ByteSize;
@@ -8,6 +9,7 @@ pub(crate) use ratelimit_cluster::overview::format::{
 };
 use ratelimit_core::policy::descriptors::{EntryMatch, ValueMatch};
 use ratelimit_core::types::HumanDuration;
+pub(crate) use ratelimit_core::types::escape_key;
 use time::OffsetDateTime;
 
 /// Formats a Unix time as `2015-05-17 10:05:03 UTC`.
@@ -99,6 +101,20 @@ pub(crate) fn descriptor_entries(entries: &[EntryMatch]) -> String {
         _ => format!("{key}={value}"),
     };
     join(entries.iter().map(format), ", ")
+}
+
+/// Escapes `key`, and shortens it to `width` characters. A key that is too long ends with a checksum,
+/// as in `customer-…#5c0e19a7`, which tells it from others that begin alike.
+pub(crate) fn abbreviate_key(key: &str, width: usize) -> String {
+    let escaped = escape_key(key);
+    if escaped.len() <= width {
+        return escaped;
+    }
+    let mut hasher = DefaultHasher::new();
+    hasher.write(key.as_bytes());
+    let ending = format!("…#{:08x}", hasher.finish() >> 32);
+    let room = width.saturating_sub(ending.chars().count());
+    escaped.chars().take(room).chain(ending.chars()).collect()
 }
 
 /// Escapes `text`, and ends it with an ellipsis if it has more than `width` characters.

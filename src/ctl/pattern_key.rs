@@ -9,7 +9,7 @@ use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::looks_like_other_keys;
 
 use crate::error::Exit;
-use crate::format::escape;
+use crate::format::escape_key;
 use crate::output::{Page, eprint_line};
 
 /// The ids of the arguments that hold keys. `pairs` alternates between policies and keys.
@@ -34,7 +34,7 @@ pub(crate) fn note_keys(mut matches: &ArgMatches) {
     let values_of = |id| matches.try_get_many::<String>(id).ok().flatten();
     let keys = KEY_ARGUMENTS.into_iter().filter_map(values_of).flatten();
     for key in keys.filter(|key| is_pattern(key)) {
-        let key = escape(key);
+        let key = escape_key(key);
         eprint_line(&format!(
             "note: {key} was taken literally, as one key; it covers no other keys"
         ));

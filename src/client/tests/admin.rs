@@ -66,6 +66,8 @@ async fn each_admin_request_uses_its_own_stream() {
             max_pause_ms: None,
             max_ttl_ms: None,
             store_keys: false,
+            max_keys: None,
+            secret_keys: false,
         })
         .collect();
     let expected = summaries.clone();

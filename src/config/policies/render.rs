@@ -45,35 +45,55 @@ impl Display for LimitsToml<'_> {
 }
 
 fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Result {
+    // Without `..`, so that a new field does not compile until it is handled here.
+    let Policy {
+        limits: _,
+        shadow_limits: _,
+        on_failure,
+        durability,
+        shadow,
+        exact,
+        ranges,
+        prefixes,
+        tiers,
+        tier_shadow_limits: _,
+        timezone,
+        block_for,
+        max_pause,
+        max_ttl,
+        max_keys,
+        store_keys,
+        secret_keys,
+    } = policy;
     writeln!(f, "\n[policy.{name}]")?;
     let limits = policy.limit_list().to_strings();
     let key = if limits.len() == 1 { "limit" } else { "limits" };
     writeln!(f, "{key} = {}", list_value(&limits))?;
-    writeln!(f, "on_failure = {}", quote(policy.on_failure))?;
-    writeln!(f, "durability = {}", quote(policy.durability))?;
-    writeln!(f, "shadow = {}", policy.shadow)?;
-    if policy.timezone != TimeZone::UTC {
-        writeln!(f, "timezone = {}", quote(&policy.timezone))?;
+    writeln!(f, "on_failure = {}", quote(on_failure))?;
+    writeln!(f, "durability = {}", quote(durability))?;
+    writeln!(f, "shadow = {shadow}")?;
+    if *timezone != TimeZone::UTC {
+        writeln!(f, "timezone = {}", quote(timezone))?;
     }
     for (key, duration) in [
-        ("block_for", policy.block_for),
-        ("max_pause", policy.max_pause),
-        ("max_ttl", policy.max_ttl),
+        ("block_for", block_for),
+        ("max_pause", max_pause),
+        ("max_ttl", max_ttl),
     ] {
         if let Some(duration) = duration {
-            writeln!(f, "{key} = {}", quote(format_duration(duration)))?;
+            writeln!(f, "{key} = {}", quote(format_duration(*duration)))?;
         }
     }
-    if let Some(max_keys) = policy.max_keys {
+    if let Some(max_keys) = max_keys {
         writeln!(f, "max_keys = {max_keys}")?;
     }
-    if policy.store_keys {
+    if *store_keys {
         writeln!(f, "store_keys = true")?;
     }
-    if policy.secret_keys {
+    if *secret_keys {
         writeln!(f, "secret_keys = true")?;
     }
-    if !policy.tiers.is_empty() {
+    if !tiers.is_empty() {
         writeln!(f, "\n[policy.{name}.tier]")?;
     }
     for (tier, limits) in policy.tier_lists() {
@@ -83,14 +103,14 @@ fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Resu
     if policy.overrides().next().is_some() {
         writeln!(f, "\n[policy.{name}.override]")?;
     }
-    for (key, limits) in &policy.exact {
+    for (key, limits) in exact {
         let pattern = KeyPattern::Exact(key.clone());
         writeln!(f, "{} = {}", quote(pattern), limits_value(limits))?;
     }
-    for (range, limits) in &policy.ranges {
+    for (range, limits) in ranges {
         writeln!(f, "{} = {}", quote(range), limits_value(limits))?;
     }
-    for (prefix, limits) in &policy.prefixes {
+    for (prefix, limits) in prefixes {
         let pattern = KeyPattern::Prefix(prefix.clone());
         writeln!(f, "{} = {}", quote(pattern), limits_value(limits))?;
     }

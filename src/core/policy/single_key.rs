@@ -7,7 +7,7 @@ use core::net::IpAddr;
 
 use super::Limits;
 use super::address::{AddressRange, Ipv6Prefix, ends_with_range, parse_address};
-use crate::types::{BY_HASH, KeyHash, escape};
+use crate::types::{BY_HASH, KeyHash, escape_key};
 
 const HASH_ADVICE: &str = "looks like the hash of a key; pass it as `key_hash` over HTTP, with \
     `--key-hash`, as a `KeyHash` in Rust, Python and TypeScript, or with `ByHash()` in Go";
@@ -94,7 +94,7 @@ pub fn require_single_key(
     let subject = if is_secret {
         "the key".to_owned()
     } else {
-        format!("`{}`", escape(key))
+        format!("`{}`", escape_key(key))
     };
     Err(format!(
         "{subject} {advice}. {LITERAL_ADVICE} (`\"literal\": true` in JSON, or `--literal` on the \

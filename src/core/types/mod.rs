@@ -40,7 +40,7 @@ pub use byte_reader::{ByteReader, MalformedBytes, put_varint};
 pub(crate) use credential::standard_spelling;
 pub use credential::{AmbiguousCredential, header_key, names_authorization};
 pub use durability::DurabilityLevel;
-pub use escape::{escape, escape_truncated};
+pub use escape::{escape, escape_key, escape_truncated};
 pub use grant::{Grant, GrantedPermits, RefundTag, ReservationId};
 pub use hash::{RawKeyHash, StateId, policy_tag};
 pub use header_style::HeaderStyle;

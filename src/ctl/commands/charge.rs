@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::check::CheckList;
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
-use crate::format::{duration, escape, millis, number, or_blank};
+use crate::format::{duration, escape_key, millis, number, or_blank};
 use crate::output::{Output, Page, Render, Table};
 
 const HELP: &str = "\
@@ -99,7 +99,7 @@ impl Render for ChargeOutput<'_> {
     fn render(&self, page: &mut Page) {
         let mut table = Table::new(self.keys.iter().zip(&self.body.charges));
         table.left("POLICY", |(_, row)| row.policy);
-        table.left("KEY", |(key, _)| escape(key));
+        table.left("KEY", |(key, _)| escape_key(key));
         let verdict = |within_limit| if within_limit { "yes" } else { "no" };
         table.left("WITHIN LIMIT", |(_, row)| verdict(row.within_limit));
         table.right("LIMIT", |(_, row)| permits(row, row.limit));

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{duration, escape, millis, number, or_blank};
+use crate::format::{duration, escape, escape_key, millis, number, or_blank};
 use crate::output::{self, GREEN, Output, Page, RED, Render, Table};
 
 const HELP: &str = "\
@@ -271,7 +271,7 @@ impl Render for AtomicOutput<'_> {
         page.line("");
         let mut table = Table::new(keys.iter().zip(&body.decisions));
         table.left("POLICY", |(_, row)| row.policy);
-        table.left("KEY", |(key, _)| escape(key));
+        table.left("KEY", |(key, _)| escape_key(key));
         let verdict = |allowed| if allowed { "yes" } else { "no" };
         table.left("WITHIN LIMIT", |(_, row)| verdict(row.allowed));
         table.right("LIMIT", |(_, row)| permits(row, row.limit));

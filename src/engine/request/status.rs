@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_algorithm::to_real_ms;
-use ratelimit_core::policy::{LimitKind, Limits};
+use ratelimit_core::policy::{LimitKind, Limits, Policy};
 use ratelimit_core::protocol::admin::{
     BucketInspection, KeyInspection, LimitInspection, PolicySummary, ReservationInspection,
     TierSummary,
@@ -59,28 +59,49 @@ fn limit_inspection((usage, buckets): LimitDetails, now: SlotTime) -> LimitInspe
 }
 
 pub(crate) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
-    let policy = &active.policy;
-    let overrides = policy.overrides().count();
+    // Without `..`, so that a new field does not compile until it is handled here.
+    let Policy {
+        limits,
+        shadow_limits,
+        on_failure,
+        durability,
+        shadow,
+        exact: _,
+        ranges: _,
+        prefixes: _,
+        tiers,
+        tier_shadow_limits,
+        timezone,
+        block_for,
+        max_pause,
+        max_ttl,
+        max_keys,
+        store_keys,
+        secret_keys,
+    } = &active.policy;
+    let overrides = active.policy.overrides().count();
     let to_ms = |duration: Duration| duration.as_millis().try_into().ok();
     let texts = |limits: Option<&Limits>| limits.map_or_else(Vec::new, Limits::to_strings);
-    let tiers = policy.tiers.iter().map(|(name, limits)| TierSummary {
+    let tiers = tiers.iter().map(|(name, limits)| TierSummary {
         name: name.clone(),
         limits: limits.to_strings(),
-        shadow_limits: texts(policy.tier_shadow_limits.get(name)),
+        shadow_limits: texts(tier_shadow_limits.get(name)),
     });
     PolicySummary {
         name: active.name.clone(),
-        limits: policy.limits.to_strings(),
-        shadow_limits: texts(policy.shadow_limits.as_ref()),
-        on_failure: policy.on_failure,
-        durability: policy.durability,
-        shadow: policy.shadow,
+        limits: limits.to_strings(),
+        shadow_limits: texts(shadow_limits.as_ref()),
+        on_failure: *on_failure,
+        durability: *durability,
+        shadow: *shadow,
         overrides: u32::try_from(overrides).unwrap_or(u32::MAX),
         tiers: tiers.collect(),
-        timezone: policy.timezone.to_string(),
-        block_for_ms: policy.block_for.and_then(to_ms),
-        max_pause_ms: policy.max_pause.and_then(to_ms),
-        max_ttl_ms: policy.max_ttl.and_then(to_ms),
-        store_keys: policy.store_keys,
+        timezone: timezone.to_string(),
+        block_for_ms: block_for.and_then(to_ms),
+        max_pause_ms: max_pause.and_then(to_ms),
+        max_ttl_ms: max_ttl.and_then(to_ms),
+        store_keys: *store_keys,
+        max_keys: *max_keys,
+        secret_keys: *secret_keys,
     }
 }

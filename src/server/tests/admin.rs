@@ -42,6 +42,8 @@ fn policy_summary(name: String) -> PolicySummary {
         max_pause_ms: None,
         max_ttl_ms: None,
         store_keys: false,
+        max_keys: None,
+        secret_keys: false,
     }
 }
 

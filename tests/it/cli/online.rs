@@ -1,5 +1,6 @@
 //! Commands that contact a node, tested against an in-process one.
 
+use std::collections::BTreeSet;
 use std::net::UdpSocket;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Output;
@@ -361,6 +362,45 @@ fn every_type_of_limit_is_shown_and_its_usage_can_be_set() {
 }
 
 #[test]
+fn the_list_of_policies_has_their_settings() {
+    let policies = "policy.api = { limit = '1/s', max_keys = 500, secret_keys = true }";
+    let server = InProcessNode::from_toml(policies);
+    let listed = server.ctl(&["policy", "list"]);
+    let listing = text(&listed.stdout);
+    assert!(listing.contains("max_keys 500, secret_keys"), "{listing}");
+}
+
+#[test]
+fn different_keys_look_different_in_tables() {
+    let server = InProcessNode::from_toml("policy.api = { limit = '1/hour', store_keys = true }");
+    let long = "k".repeat(100);
+    let longer = format!("{long}k");
+    let keys = [
+        "acme",
+        "acme ",
+        "acme\u{a0}",
+        r"acme\u{a0}",
+        "\u{430}cme",
+        &long,
+        &longer,
+    ];
+    for key in keys {
+        server.ctl(&["check", "api", key]);
+        server.json(&["block", "api", key]);
+        server.ctl(&["check", "api", key]);
+    }
+
+    for command in [["usage", "api"], ["override", "list"], ["debug", "hot"]] {
+        let listed = server.ctl(&command);
+        let listing = text(&listed.stdout);
+        let words = listing.split_whitespace();
+        let shown = words.filter(|word| word.contains("cme") || word.starts_with("kkk"));
+        let shown: BTreeSet<_> = shown.collect();
+        assert_eq!(shown.len(), keys.len(), "{listing}");
+    }
+}
+
+#[test]
 fn policies_and_status_describe_the_node() {
     let server = InProcessNode::start(&[("api", &["10/min", "1000/hour"]), ("few", &["1/s"])]);
     assert_eq!(
@@ -372,6 +412,7 @@ fn policies_and_status_describe_the_node() {
         "name": "api", "limits": ["10/min", "1000/hour"], "shadow_limits": [], "on_failure": "deny",
         "durability": "process", "shadow": false, "overrides": 0, "tiers": [], "timezone": "UTC",
         "block_for_ms": null, "max_pause_ms": null, "max_ttl_ms": null, "store_keys": false,
+        "max_keys": null, "secret_keys": false,
     });
     assert_eq!(policies["policies"][0], expected);
     assert_eq!(policies["policies"].as_array().unwrap().len(), 2);

@@ -113,6 +113,10 @@ pub struct PolicySummary {
     pub max_ttl_ms: Option<u64>,
     /// Whether the policy stores its keys, so that their usage can be listed.
     pub store_keys: bool,
+    /// How many of its keys a node accepts, if the policy sets a bound.
+    pub max_keys: Option<u64>,
+    /// Whether its keys are shown and stored as hashes.
+    pub secret_keys: bool,
 }
 extensible!(PolicySummary);
 

@@ -6,7 +6,7 @@ use serde::Serialize;
 use crate::cluster::{NodeReply, UnreachableNode, broadcast, with_cluster};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{duration, escape, escape_truncated, number, per_second, percent, plural};
+use crate::format::{abbreviate_key, duration, escape, number, per_second, percent, plural};
 use crate::output::{Output, Page, RED, Render, Table};
 use crate::watch::WatchArgs;
 
@@ -161,7 +161,7 @@ impl Render for HotOutput {
         page.line(&format!("checks in the last {span}, estimated"));
         let mut table = Table::new(&self.requested);
         table.left("MOST REQUESTED", |hot| {
-            escape_truncated(&hot.key, MAX_KEY_CHARS)
+            abbreviate_key(&hot.key, MAX_KEY_CHARS)
         });
         table.left("POLICY", |hot| escape(&hot.policy));
         table.right("CHECKS", |hot| number(hot.count));
@@ -178,7 +178,7 @@ impl Render for HotOutput {
 
 fn render_denied(title: &str, keys: &[DeniedKey], page: &mut Page) {
     let mut table = Table::new(keys);
-    table.left(title, |hot| escape_truncated(&hot.key, MAX_KEY_CHARS));
+    table.left(title, |hot| abbreviate_key(&hot.key, MAX_KEY_CHARS));
     table.left("POLICY", |hot| escape(&hot.policy));
     table.right("DENIALS", |hot| {
         let mark = if hot.estimated { "~" } else { "" };

@@ -26,7 +26,7 @@ use super::overrides::describe_override;
 use crate::cluster::{ClusterPoller, broadcast, with_cluster};
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
-use crate::format::{bar, duration, escape, number, or_blank};
+use crate::format::{bar, duration, escape_key, number, or_blank};
 use crate::output::{Output, Page, RED, Render, Table};
 use crate::watch::WatchArgs;
 
@@ -324,7 +324,7 @@ impl Render for InspectOutput {
         if let Some(policy) = &self.policy {
             fields.push(("policy", policy.clone()));
         }
-        fields.push(("key", escape(&self.key)));
+        fields.push(("key", escape_key(&self.key)));
         page.fields(&fields);
 
         if let Some(state) = &self.state {

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::escape;
+use crate::format::escape_key;
 use crate::pattern_key::Removal;
 
 #[derive(Debug, clap::Args)]
@@ -123,7 +123,7 @@ impl Target {
     }
 
     pub(crate) fn describe(&self) -> String {
-        format!("key {} under policy {}", escape(&self.key), self.policy)
+        format!("key {} under policy {}", escape_key(&self.key), self.policy)
     }
 }
 

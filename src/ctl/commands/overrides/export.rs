@@ -14,7 +14,7 @@ use super::line::ExportLine;
 use super::text::describe_limits;
 use crate::connect::Connector;
 use crate::error::CliError;
-use crate::format::{duration, escape, or_blank, plural};
+use crate::format::{duration, escape, escape_key, or_blank, plural};
 use crate::output::{Output, Page, Render, StdoutError, Table};
 use crate::retry::retry;
 
@@ -123,7 +123,7 @@ impl Render for ListOutput {
         }
         let mut table = Table::new(&self.overrides);
         table.left("POLICY", |row| &row.policy);
-        table.left("KEY", |row| escape(&row.key));
+        table.left("KEY", |row| escape_key(&row.key));
         table.left("LAYER", |row| row.layer);
         table.left("LIMITS", describe_limits);
         table

@@ -2,7 +2,7 @@
 
 use ratelimit_server::json::OverrideBody;
 
-use crate::format::{duration, escape};
+use crate::format::{duration, escape, escape_key};
 use crate::output::{Page, Render};
 
 /// Returns the limits, `tier NAME`, or nothing if the override has neither.
@@ -37,7 +37,7 @@ impl Render for OverrideBody {
     fn render(&self, page: &mut Page) {
         page.fields(&[
             ("policy", self.policy.clone()),
-            ("key", escape(&self.key)),
+            ("key", escape_key(&self.key)),
             ("layer", self.layer.to_string()),
             ("override", describe_override(self)),
         ]);

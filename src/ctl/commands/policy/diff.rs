@@ -10,7 +10,7 @@ use ratelimit_core::policy::descriptors::{
 use ratelimit_core::policy::{Algorithm, Limit, LimitKind, LimitList, Limits, Policy, PolicySet};
 use serde::Serialize;
 
-use crate::format::{descriptor_entries, escape_truncated, plural};
+use crate::format::{abbreviate_key, descriptor_entries, escape_truncated, plural};
 
 const MAX_KEY_CHARS: usize = 60;
 const MAX_ENTRIES_CHARS: usize = 120;
@@ -211,22 +211,43 @@ fn describe_policy(policy: &Policy) -> Vec<String> {
 
 /// The name and value of each setting of a policy, other than its limits.
 fn settings(policy: &Policy) -> [(&'static str, String); 10] {
-    let shadow = if policy.shadow {
+    // Without `..`, so that a new field does not compile until it is handled here.
+    // `diff_policy` compares the limits, the tiers and the file overrides.
+    let Policy {
+        limits: _,
+        shadow_limits: _,
+        on_failure,
+        durability,
+        shadow,
+        exact: _,
+        ranges: _,
+        prefixes: _,
+        tiers: _,
+        tier_shadow_limits: _,
+        timezone,
+        block_for,
+        max_pause,
+        max_ttl,
+        max_keys,
+        store_keys,
+        secret_keys,
+    } = policy;
+    let shadow = if *shadow {
         "true (no limit denies)"
     } else {
         "false"
     };
     [
-        ("on_failure", policy.on_failure.to_string()),
-        ("durability", policy.durability.to_string()),
+        ("on_failure", on_failure.to_string()),
+        ("durability", durability.to_string()),
         ("shadow", shadow.to_owned()),
-        ("timezone", policy.timezone.to_string()),
-        ("block_for", or_none(policy.block_for.map(format_duration))),
-        ("max_pause", or_none(policy.max_pause.map(format_duration))),
-        ("max_ttl", or_none(policy.max_ttl.map(format_duration))),
-        ("max_keys", or_none(policy.max_keys)),
-        ("secret_keys", policy.secret_keys.to_string()),
-        ("store_keys", policy.store_keys.to_string()),
+        ("timezone", timezone.to_string()),
+        ("block_for", or_none(block_for.map(format_duration))),
+        ("max_pause", or_none(max_pause.map(format_duration))),
+        ("max_ttl", or_none(max_ttl.map(format_duration))),
+        ("max_keys", or_none(*max_keys)),
+        ("secret_keys", secret_keys.to_string()),
+        ("store_keys", store_keys.to_string()),
     ]
 }
 
@@ -310,13 +331,13 @@ fn tier_warnings(old: &Policy, new: &Policy) -> Vec<String> {
 fn diff_file_overrides(old: &Policy, new: &Policy) -> Vec<String> {
     let mut details = Vec::new();
     details.extend(diff_map(&old.exact, &new.exact, |key| {
-        format!("override \"{}\"", escape_truncated(key, MAX_KEY_CHARS))
+        format!("override \"{}\"", abbreviate_key(key, MAX_KEY_CHARS))
     }));
     details.extend(diff_map(&old.ranges, &new.ranges, |range| {
         format!("override \"{range}\"")
     }));
     details.extend(diff_map(&old.prefixes, &new.prefixes, |prefix| {
-        format!("override \"{}*\"", escape_truncated(prefix, MAX_KEY_CHARS))
+        format!("override \"{}*\"", abbreviate_key(prefix, MAX_KEY_CHARS))
     }));
     details
 }

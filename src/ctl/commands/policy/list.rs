@@ -73,19 +73,34 @@ fn marked_as_shadow(limits: &[String]) -> impl Iterator<Item = String> {
 
 /// Lists the settings that most policies do not have.
 fn notes(policy: &PolicySummary) -> String {
+    // Without `..`, so that a new field does not compile until it is handled here.
+    // The fields that are ignored have columns of their own.
+    let PolicySummary {
+        name: _,
+        limits: _,
+        shadow_limits: _,
+        on_failure: _,
+        durability: _,
+        shadow,
+        overrides: _,
+        tiers: _,
+        timezone,
+        block_for_ms,
+        max_pause_ms,
+        max_ttl_ms,
+        store_keys,
+        max_keys,
+        secret_keys,
+    } = policy;
     let notes = [
-        policy.shadow.then(|| "shadow".to_owned()),
-        (policy.timezone != "UTC").then(|| policy.timezone.clone()),
-        policy
-            .block_for_ms
-            .map(|ms| format!("block_for {}", duration(ms))),
-        policy
-            .max_pause_ms
-            .map(|ms| format!("max_pause {}", duration(ms))),
-        policy
-            .max_ttl_ms
-            .map(|ms| format!("max_ttl {}", duration(ms))),
-        policy.store_keys.then(|| "store_keys".to_owned()),
+        shadow.then(|| "shadow".to_owned()),
+        (timezone != "UTC").then(|| timezone.clone()),
+        block_for_ms.map(|ms| format!("block_for {}", duration(ms))),
+        max_pause_ms.map(|ms| format!("max_pause {}", duration(ms))),
+        max_ttl_ms.map(|ms| format!("max_ttl {}", duration(ms))),
+        max_keys.map(|keys| format!("max_keys {}", number(keys))),
+        store_keys.then(|| "store_keys".to_owned()),
+        secret_keys.then(|| "secret_keys".to_owned()),
     ];
     join(notes.into_iter().flatten(), ", ")
 }

@@ -10,7 +10,7 @@ use ratatui::text::Line;
 use ratatui::widgets::{Row, Table};
 use ratelimit_client::admin::{CheckCounts, FailureCounts, FailureReason, HotKeys, NodeActivity};
 
-use crate::format::{ellipsize, latency, number};
+use crate::format::{abbreviate_key, ellipsize, latency, number};
 
 /// The lines that are not a policy or a key: the latency, two blank lines, two headers and the
 /// total.
@@ -234,7 +234,7 @@ fn draw_keys<'a>(
     let key_width = names_width - policy_width;
     let row = |key: &str, policy: &str, count: &str| {
         Row::new([
-            Line::from(ellipsize(key, key_width)),
+            Line::from(abbreviate_key(key, key_width.into())),
             Line::from(ellipsize(policy, policy_width)),
             Line::from(ellipsize(count, COUNT_WIDTH)).right_aligned(),
         ])

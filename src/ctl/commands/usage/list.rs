@@ -10,7 +10,7 @@ use strum::VariantArray;
 use super::describe;
 use crate::connect::Connector;
 use crate::error::CliError;
-use crate::format::{duration, escape, number, or_blank, percent};
+use crate::format::{duration, escape_key, number, or_blank, percent};
 use crate::output::{Output, Page, Render, Table};
 use crate::retry::retry;
 
@@ -103,7 +103,7 @@ impl Render for ListOutput {
             return page.line("no matching keys");
         }
         let mut table = Table::new(self.keys.iter().flat_map(rows));
-        table.left("KEY", |(key, _)| escape(&key.key));
+        table.left("KEY", |(key, _)| escape_key(&key.key));
         table.left("TIER", |(key, _)| or_blank(key.tier.as_ref()));
         if self.keys.iter().any(|key| key.block.is_some()) {
             table.left("BLOCK", |(key, _)| {

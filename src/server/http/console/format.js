@@ -94,11 +94,11 @@ function utcOffset(ms) {
   return minutes > 0 ? `${sign}${hours}:${minutes}` : `${sign}${hours}`;
 }
 
-/** Controls, characters without a shape, and blanks other than a single space within the text. */
-const UNPRINTABLE = /[\p{Cc}\p{Cf}\p{Default_Ignorable_Code_Point}\u2800]|(?! )\p{Z}|(?<=^| ) | (?= |$)/gu;
-const SHORT_ESCAPES = { "\t": "\\t", "\r": "\\r", "\n": "\\n" };
+/** Everything but visible ASCII characters and single spaces within the text, and the backslash. */
+const AMBIGUOUS = /[^ -~]|\\|(?<=^| ) | (?= |$)/gu;
+const SHORT_ESCAPES = { "\t": "\\t", "\r": "\\r", "\n": "\\n", "\\": "\\\\" };
 
-/** Escapes control and invisible characters in the notation of `ratelimitctl`, so that a key cannot pass for another. */
+/** Writes a key so that no other key looks the same. It must give the same results as `escape_key` in Rust. */
 export function escapeKey(key) {
-  return key.replace(UNPRINTABLE, (character) => SHORT_ESCAPES[character] ?? `\\u{${character.codePointAt(0).toString(16)}}`);
+  return key.replace(AMBIGUOUS, (character) => SHORT_ESCAPES[character] ?? `\\u{${character.codePointAt(0).toString(16)}}`);
 }

@@ -254,6 +254,8 @@ fn inflate_cluster_view(server: &TestServer) {
         max_pause_ms: None,
         max_ttl_ms: None,
         store_keys: false,
+        max_keys: None,
+        secret_keys: false,
     });
 }
 

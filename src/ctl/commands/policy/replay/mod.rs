@@ -19,7 +19,7 @@ use serde::Serialize;
 use traffic::Traffic;
 
 use crate::error::{CliError, Exit};
-use crate::format::{escape_truncated, format_utc, number, with_percent};
+use crate::format::{abbreviate_key, format_utc, number, with_percent};
 use crate::output::{GREEN, Output, Page, RED, Render, Table};
 
 const HELP: &str = r#"Examples:
@@ -268,7 +268,7 @@ impl Render for ReplayOutput {
 
         page.heading("most denied keys");
         let mut table = Table::new(&self.top);
-        table.left("KEY", |row| escape_truncated(&row.key, MAX_KEY_CHARS));
+        table.left("KEY", |row| abbreviate_key(&row.key, MAX_KEY_CHARS));
         table.right("REQUESTS", |row| number(row.counts.requests));
         table.right("ALLOWED", |row| number(row.counts.allowed));
         table.right("DENIED", |row| number(row.counts.denied));
