@@ -155,8 +155,8 @@ impl RateLimitLayer {
         self
     }
 
-    /// Computes the limits of each request, as an [inline policy](Check::limits) under the name of
-    /// its policy. If `limits` returns `None`, the configured policy of that name applies. The two
+    /// Computes the limits of each request, as an [inline policy](crate::Check::limits) under the name
+    /// of its policy. If `limits` returns `None`, the configured policy of that name applies. The two
     /// are counted separately.
     /// Policies added with [`RateLimitLayer::also`] are not affected.
     ///

@@ -267,9 +267,9 @@ async fn wait_sleeps_until_the_request_is_allowed() {
 
 #[tokio::test]
 async fn a_limiter_can_be_used_as_a_trait_object() {
-    let limiter: Box<dyn RateLimiter> = Box::new(in_memory("1/hour"));
+    let limiter: Arc<dyn RateLimiter> = Arc::new(in_memory("1/hour"));
     for _ in 0..2 {
-        let results = limiter.check_batch(vec![Check::new("api", "user")]).await;
+        let results = limiter.check_batch([Check::new("api", "user")]).await;
         assert!(results[0].as_ref().unwrap().allowed);
         limiter.reset("api", "user").await.unwrap();
     }

@@ -589,7 +589,7 @@ async fn axum_serves_a_page_on_another_origin() {
     assert!(include_str!("layer.rs").contains(example), "{example}");
 
     let (_server, client) = start().await;
-    let handler = || ready(http::StatusCode::CREATED);
+    let handler = || ready(StatusCode::CREATED);
     let limit = RateLimitLayer::new(client, "api", API_KEY);
     let mut app = with_cors(Router::new().fallback(handler).layer(limit));
     let origin = "https://app.example.com";
