@@ -59,8 +59,18 @@ pub struct ClientBuilder {
     denial_cache_size: usize,
     leases: bool,
     routing: Routing,
+    avoids_owners: bool,
     rebalance_interval: Duration,
     on_outcome: Option<OutcomeCallback>,
+}
+
+/// Sends each request to a node other than its key's owner, to test or measure forwarding.
+pub fn avoid_owners(builder: ClientBuilder) -> ClientBuilder {
+    ClientBuilder {
+        routing: Routing::Owners,
+        avoids_owners: true,
+        ..builder
+    }
 }
 
 impl Default for ClientBuilder {
@@ -76,6 +86,7 @@ impl Default for ClientBuilder {
             denial_cache_size: 0,
             leases: false,
             routing: Routing::default(),
+            avoids_owners: false,
             rebalance_interval: DEFAULT_REBALANCE_INTERVAL,
             on_outcome: None,
         }
@@ -346,6 +357,7 @@ impl ClientBuilder {
             connections: self.connections,
             max_pending: self.max_pending,
             routing: self.routing,
+            avoids_owners: self.avoids_owners,
             dialer,
             tasks: ClientTasks::on_current_runtime(),
             clock: Stopwatch::start(),

@@ -134,7 +134,7 @@ impl Client {
     /// [`ReservationRequired`](WireError::ReservationRequired).
     #[inline]
     pub fn check<'a>(&'a self, policy: &'a str, key: &'a str) -> CheckCall<'a> {
-        RateLimiter::check(self, policy, key)
+        api::with_leases(RateLimiter::check(self, policy, key), self)
     }
 
     /// Returns the decision that [`Client::check`] would make, without counting anything.
@@ -812,16 +812,6 @@ impl RateLimiter for Client {
         })
     }
 
-    fn try_decide(&self, check: &Check<'_>) -> Option<Decision> {
-        let decision = self.driver.try_spend_lease(check)?;
-        self.driver.reporter().report_leased(check, &decision);
-        Some(decision)
-    }
-
-    fn logs_failures(&self) -> bool {
-        true
-    }
-
     fn admit<'a>(&'a self, checks: Vec<Check<'a>>) -> BoxFuture<'a, Result<Admission, Error>> {
         Box::pin(async move { self.admit_checks(&checks).await })
     }
@@ -851,6 +841,16 @@ impl RateLimiter for Client {
 }
 
 impl KeyBackend<Error> for Client {
+    fn spend_lease(&self, check: &Check<'_>) -> Option<Decision> {
+        let decision = self.driver.try_spend_lease(check)?;
+        self.driver.reporter().report_leased(check, &decision);
+        Some(decision)
+    }
+
+    fn logs_failures(&self) -> bool {
+        true
+    }
+
     fn decide_batch<'a>(
         &'a self,
         checks: &'a [CheckRequest<'a>],

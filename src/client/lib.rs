@@ -129,6 +129,7 @@ pub mod internal {
     pub use crate::admin::connection::{
         call_admin, call_admin_within, datagrams_received, init_step, key_hasher,
     };
+    pub use crate::builder::avoid_owners;
     pub use crate::conn::{
         EncodedChecks, EncodedRequest, Handshake, deadline_slack, response_margin,
     };

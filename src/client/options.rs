@@ -103,8 +103,6 @@ pub enum Routing {
     Owners,
     /// An endpoint, which forwards the request to the owner.
     Endpoints,
-    /// A node other than the owner. This is slower, and serves to test or measure forwarding.
-    NonOwners,
 }
 
 /// The options that each clone of a client can override.

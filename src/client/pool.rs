@@ -25,6 +25,8 @@ pub(crate) struct PoolContext {
     /// The maximum number of pending calls on each connection.
     pub(crate) max_pending: usize,
     pub(crate) routing: Routing,
+    /// See [`avoid_owners`](crate::builder::avoid_owners).
+    pub(crate) avoids_owners: bool,
     /// Connects to the endpoints.
     pub(crate) dialer: Dialer,
     pub(crate) tasks: ClientTasks,

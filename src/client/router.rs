@@ -297,7 +297,9 @@ impl ClientRouter {
 
     /// Updates the routes if `error` is a redirect.
     pub(crate) fn apply_redirect(&self, error: &WireError) {
-        if let WireError::NotOwner { slot, epoch, owner } = *error
+        if let WireError::NotOwner {
+            slot, epoch, owner, ..
+        } = *error
             && let Some(slot) = Slot::new(slot)
         {
             let mut state = self.state.lock();
@@ -393,7 +395,7 @@ impl ClientRouter {
             .iter()
             .map(|node| pool_indices.get(&node.id).copied())
             .collect();
-        if self.context.routing == Routing::NonOwners && !node_pools.is_empty() {
+        if self.context.avoids_owners && !node_pools.is_empty() {
             // Send each node's keys to the next node.
             node_pools.rotate_left(1);
         }

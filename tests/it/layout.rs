@@ -184,6 +184,15 @@ fn only_the_internal_module_of_a_crate_is_hidden() {
     }
 }
 
+/// Otherwise a new field of an error would need a major release.
+#[test]
+fn every_variant_with_fields_in_the_clients_api_can_gain_more() {
+    let api = include_str!("../../src/client/public-api.txt");
+    let closed_variant = Regex::new(r"(?m)^    [A-Z]\w* \{$").unwrap();
+    let closed: Vec<_> = closed_variant.find_iter(api).map(|m| m.as_str()).collect();
+    assert!(closed.is_empty(), "{closed:#?}");
+}
+
 /// The manual's pages, by their paths within it, and their texts.
 fn manual() -> impl Iterator<Item = (String, String)> {
     files("src/docs", "md").into_iter().map(|file| {

@@ -5,7 +5,7 @@
 
 use ratelimit_core::policy::{
     DenialCause, KeyOverride, Limits, MAX_NOTE_BYTES, OverrideLayer, OverrideLimits, Policy,
-    TimeZone,
+    TimeZone, are_names_storable,
 };
 use ratelimit_core::protocol::client::WireBlock;
 use ratelimit_core::types::{GrantedPermits, SlotTime};
@@ -400,7 +400,7 @@ impl StoredOverride {
     }
 
     fn is_storable(&self) -> bool {
-        KeyOverride::are_names_storable(self.limits.as_ref(), self.timezone.as_deref())
+        are_names_storable(self.limits.as_ref(), self.timezone.as_deref())
     }
 
     fn heap_bytes(&self) -> usize {

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ratelimit_core::api::{Error, Key, KeyTarget};
+use ratelimit_core::api::{Error, Key, KeyTarget, timed_out};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, HotKeys, InitOutcome, InitStep, KeyInspection,
@@ -13,7 +13,7 @@ use ratelimit_core::protocol::admin::{
     RingStatus,
 };
 use ratelimit_core::protocol::call::{self, AdminCall};
-use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::error::malformed;
 use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::frame::{
     FrameBuffer, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES,
@@ -227,16 +227,11 @@ impl Admin {
         request: &AdminRequest<'_>,
     ) -> Result<AdminResponse, Error> {
         let mut encoded = Vec::new();
-        frame::encode_within(MAX_ADMIN_REQUEST_BYTES, request, &mut encoded).map_err(|error| {
-            let reason = error.to_string();
-            WireError::Malformed { reason }
-        })?;
+        frame::encode_within(MAX_ADMIN_REQUEST_BYTES, request, &mut encoded)
+            .map_err(|error| malformed(error.to_string()))?;
 
         let Ok(result) = tokio::time::timeout(timeout, self.round_trip(&encoded)).await else {
-            return Err(Error::Timeout {
-                after: timeout,
-                may_have_counted: true,
-            });
+            return Err(timed_out(timeout, true));
         };
         let bytes = result.map_err(|error| {
             tracing::debug!(%error, address = %self.address(), "admin request failed");

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use ratelimit_core::api::{ConnectError, Error};
+use ratelimit_core::api::{ConnectError, Error, timed_out};
 use ratelimit_core::protocol::client::{ProvisionalDecisions, ResponseBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::NodeId;
@@ -73,15 +73,11 @@ pub(crate) enum CallFailure {
 impl CallFailure {
     /// Converts the last failure of a call with this `timeout` into the caller's error.
     pub(crate) fn into_error(self, timeout: Duration) -> Error {
-        let timed_out = |may_have_counted| Error::Timeout {
-            after: timeout,
-            may_have_counted,
-        };
         match self {
             Self::Refused(error) => error.into(),
-            Self::TimedOut { sent } => timed_out(sent),
+            Self::TimedOut { sent } => timed_out(timeout, sent),
             // An unsent request is retried until its deadline.
-            Self::NotSent => timed_out(false),
+            Self::NotSent => timed_out(timeout, false),
             Self::ConnectionLost { .. } => Error::ConnectionLost,
             Self::Unreachable(error) => Error::Unreachable(error),
             Self::NoConnection(error) | Self::Fatal(error) => error,

@@ -13,7 +13,7 @@ use quinn::{
 };
 use rand::seq::SliceRandom;
 use ratelimit_core::api::ConnectError;
-use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::error::{WireError, overloaded};
 use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::protocol::hello::{Hello, HelloResponse, VERSIONS, Welcome};
@@ -389,7 +389,7 @@ impl Dialer {
             client: VERSIONS,
         };
         let welcome = response.map_err(|error| match error {
-            WireError::VersionMismatch { oldest, newest } => version_mismatch((oldest, newest)),
+            WireError::VersionMismatch { oldest, newest, .. } => version_mismatch((oldest, newest)),
             source => ConnectError::Refused { address, source },
         })?;
 
@@ -421,9 +421,7 @@ impl Dialer {
 /// Translates a QUIC or TLS error during the handshake into one that says what to fix.
 fn classify(address: SocketAddr, error: ConnectionError) -> ConnectError {
     let refused = |source| ConnectError::Refused { address, source };
-    let node_full = WireError::Overloaded {
-        retry_ms: NODE_FULL_RETRY_MS,
-    };
+    let node_full = overloaded(NODE_FULL_RETRY_MS);
     let close_code = match &error {
         ConnectionError::ApplicationClosed(close) => CloseCode::from_number(close.error_code),
         _ => None,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use ratelimit_core::api::Error;
 use ratelimit_core::protocol::batch::{CheckKind, encode_checks};
 use ratelimit_core::protocol::client::{CheckRequest, MAX_BATCH_SIZE, RequestBody};
-use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::error::malformed;
 use ratelimit_core::protocol::frame::MAX_FRAME_BYTES;
 
 /// An upper bound on an encoded check: policy name (64), key (256), four inline limits and a cost.
@@ -25,13 +25,12 @@ pub(crate) fn encode_check<'b>(
 ) -> Result<&'b [u8], Error> {
     match postcard::to_slice(check, buffer) {
         Ok(bytes) => Ok(bytes),
-        Err(error) => Err(malformed(&error)),
+        Err(error) => Err(unencodable(&error)),
     }
 }
 
-fn malformed(error: &postcard::Error) -> Error {
-    let reason = error.to_string();
-    WireError::Malformed { reason }.into()
+fn unencodable(error: &postcard::Error) -> Error {
+    malformed(error.to_string()).into()
 }
 
 /// An encoded [`RequestBody`]. Cheap to clone.
@@ -51,11 +50,11 @@ impl EncodedRequest {
         let wait = body
             .as_wait()
             .map(|(waiter, _)| Duration::from_millis(waiter.wait_ms.into()));
-        let body = postcard::to_stdvec(body).map_err(|error| malformed(&error))?;
+        let body = postcard::to_stdvec(body).map_err(|error| unencodable(&error))?;
         // The node would close the stream, and with it the requests of other callers.
         if body.len() > MAX_BATCH_BYTES {
             let reason = format!("it is longer than {MAX_BATCH_BYTES} bytes");
-            return Err(WireError::Malformed { reason }.into());
+            return Err(malformed(reason).into());
         }
         Ok(Self {
             body: body.into(),

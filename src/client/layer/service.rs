@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, Request, Response};
 use http_body::Body;
-use ratelimit_core::api::{Admission, BoxFuture, Error, RateLimiter};
+use ratelimit_core::api::{Admission, BoxFuture, Error, RateLimiter, logs_failures};
 use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::Limits;
 use tower_layer::Layer;
@@ -105,7 +105,8 @@ impl RateLimitLayer {
         policy: impl Into<String>,
         key: impl KeyExtractor,
     ) -> Self {
-        let log = (!limiter.logs_failures()).then(|| Arc::new(FailureLog::new()));
+        let has_own_log = limiter.backend().as_ref().is_some_and(logs_failures);
+        let log = (!has_own_log).then(|| Arc::new(FailureLog::new()));
         Self {
             config: Arc::new(LayerConfig {
                 limiter: Arc::new(limiter),

@@ -109,7 +109,10 @@ async fn a_lost_response_rolls_back_the_others_and_reports_the_permits_in_doubt(
     };
     let (error, ()) = tokio::join!(call, script);
     assert!(error.may_have_counted() && error.is_unavailable());
-    let Error::RollbackIncomplete { permits, source } = error else {
+    let Error::RollbackIncomplete {
+        permits, source, ..
+    } = error
+    else {
         panic!("{error:?}")
     };
     assert_eq!(permits, 3, "only the check whose response was lost");

@@ -159,7 +159,7 @@ async fn a_timeout_after_sending_reports_that_the_check_may_have_counted() {
     let call = client.check("api", "user").timeout(after);
     let error = call.await.unwrap_err();
     assert!(
-        matches!(error, Error::Timeout { after: reported, may_have_counted: true } if reported == after),
+        matches!(error, Error::Timeout { after: reported, may_have_counted: true, .. } if reported == after),
         "{error:?}"
     );
     assert_eq!(stream.frame().await.keys(), ["user"]);

@@ -450,6 +450,7 @@ pub(crate) fn pool_context(connections: usize, max_pending: usize) -> Arc<PoolCo
         connections,
         max_pending,
         routing: Routing::default(),
+        avoids_owners: false,
         dialer: unconnected_dialer(),
         tasks: ClientTasks::on_current_runtime(),
         clock: Stopwatch::start(),

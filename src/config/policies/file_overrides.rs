@@ -1,7 +1,7 @@
 //! The keys that a file override applies to.
 
 use ratelimit_core::policy::address::{
-    AddressRange, Ipv6Prefix, ends_with_range, is_address, looks_like_ipv6,
+    AddressRange, Ipv6Prefix, ends_with_range, is_address, is_range_syntax, looks_like_ipv6,
 };
 use ratelimit_core::policy::looks_like_other_keys;
 
@@ -39,7 +39,7 @@ impl FileOverrideTarget {
     fn parse(text: &str, ipv6_prefix: Ipv6Prefix) -> Result<Self, String> {
         // An IPv6 address has many spellings, so it is parsed like a range to get the canonical
         // one. For an IPv4-mapped address, that is the plain IPv4 address, an ordinary key.
-        if AddressRange::is_range_syntax(text) || is_groupable(text) {
+        if is_range_syntax(text) || is_groupable(text) {
             let range: AddressRange = text.parse().map_err(|error| format!("{error}"))?;
             if ipv6_prefix.widen(range) != range {
                 return Err(format!(

@@ -1,5 +1,6 @@
 //! The operations on which atomic checks and reservations are built.
 
+use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -9,8 +10,10 @@ use futures_util::future::FutureExt;
 use tokio::runtime::Handle;
 
 use super::call_outcome::Outcome;
+use super::check::Check;
 use super::error::Error;
 use super::hints::DenialHints;
+use crate::decision::Decision;
 use crate::protocol::batch::CheckKind;
 use crate::protocol::call::{CallError, ClientCall};
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
@@ -54,6 +57,16 @@ pub trait KeyBackend<E>: Send + Sync + 'static {
 
     fn denial_hints(&self) -> &DenialHints;
 
+    /// Grants a check from a lease, or else counts nothing and returns `None`.
+    fn spend_lease(&self, _check: &Check<'_>) -> Option<Decision> {
+        None
+    }
+
+    /// Returns whether the backend logs its failed checks, so that middleware need not.
+    fn logs_failures(&self) -> bool {
+        false
+    }
+
     /// Replaces an error with a degraded decision, if the caller has asked for that.
     fn fallback(&self, error: E) -> Result<WireDecision, E> {
         Err(error)
@@ -88,6 +101,38 @@ pub trait KeyBackend<E>: Send + Sync + 'static {
 }
 
 pub(crate) type SharedBackend<E> = Arc<dyn KeyBackend<E>>;
+
+/// A handle to a real limiter. A wrapper passes it on from
+/// [`RateLimiter::backend`](super::RateLimiter::backend).
+#[derive(Clone)]
+pub struct Backend {
+    pub(super) keys: SharedBackend<Error>,
+    pub(super) timeout: Duration,
+}
+
+impl Backend {
+    /// Fails for a mock, which has no backend. `method` is the call that needs one.
+    pub(super) fn require(backend: Option<Self>, method: &'static str) -> Result<Self, Error> {
+        backend.ok_or(Error::Unsupported { method })
+    }
+}
+
+impl fmt::Debug for Backend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Backend").finish_non_exhaustive()
+    }
+}
+
+/// Creates the [`Backend`] of a real limiter, whose calls have this `timeout`.
+pub fn new_backend(keys: impl KeyBackend<Error>, timeout: Duration) -> Backend {
+    let keys = Arc::new(keys);
+    Backend { keys, timeout }
+}
+
+/// See [`KeyBackend::logs_failures`].
+pub fn logs_failures(backend: &Backend) -> bool {
+    backend.keys.logs_failures()
+}
 
 /// Has `backend` [execute](KeyBackend::execute) a call, and returns its result.
 pub async fn send<T, E: BackendError>(

@@ -34,6 +34,7 @@ pub enum Error {
     Overloaded,
     /// No response arrived in time.
     #[error("no response within {}", HumanDuration(*after))]
+    #[non_exhaustive]
     Timeout {
         /// The timeout of the call.
         after: Duration,
@@ -52,6 +53,7 @@ pub enum Error {
     /// A reservation was denied, or the turn of a call that waits does not come within its
     /// `max_wait`.
     #[error("the call was denied; {}", advise_waiter(*retry_after, decisions))]
+    #[non_exhaustive]
     RateLimitExceeded {
         /// The longest retry time of the denied checks.
         retry_after: Duration,
@@ -61,6 +63,7 @@ pub enum Error {
     /// There is no room for another waiter, and nothing was counted. This is no outage, so it never
     /// fails open.
     #[error("{}", WireError::QueueFull { scope: *scope })]
+    #[non_exhaustive]
     QueueFull {
         /// Whose bound has been reached.
         scope: QueueScope,
@@ -75,6 +78,7 @@ pub enum Error {
     /// One check of a `check_all` or `reserve_all` failed, and some permits could not be rolled
     /// back with certainty.
     #[error("an atomic check failed, and up to {permits} permits could not be rolled back")]
+    #[non_exhaustive]
     RollbackIncomplete {
         /// The total number of permits that may remain counted.
         permits: u64,
@@ -87,6 +91,7 @@ pub enum Error {
     #[error(
         "one of several charges failed, and the others may have been counted; do not repeat them"
     )]
+    #[non_exhaustive]
     PartlyCharged {
         /// The error of the first charge that failed.
         #[source]
@@ -96,14 +101,19 @@ pub enum Error {
     /// [`max_hold`](crate::api::ReserveCall::max_hold).
     #[error(
         "the reservation is no longer renewed after {}; close it sooner, or raise max_hold",
-        HumanDuration(*.0)
+        HumanDuration(*max_hold)
     )]
-    MaxHoldReached(Duration),
+    #[non_exhaustive]
+    MaxHoldReached {
+        /// How long the reservation has been renewed.
+        max_hold: Duration,
+    },
     /// The call needs a real limiter, and this [`RateLimiter`](crate::api::RateLimiter) is a mock.
     #[error(
         "`{method}` needs a real limiter; use an embedded `Limiter` instead of a mock, or forward \
          `RateLimiter::backend` in a wrapper"
     )]
+    #[non_exhaustive]
     Unsupported {
         /// The name of the method.
         method: &'static str,
@@ -112,6 +122,14 @@ pub enum Error {
     /// request that was already sent may have been counted.
     #[error("the client is closed or its runtime has shut down; create a new client")]
     Closed,
+}
+
+/// Creates an [`Error::Timeout`].
+pub const fn timed_out(after: Duration, may_have_counted: bool) -> Error {
+    Error::Timeout {
+        after,
+        may_have_counted,
+    }
 }
 
 fn advise_waiter(retry_after: Duration, decisions: &[Decision]) -> String {
@@ -150,7 +168,7 @@ impl Error {
             | Self::Unreachable(_)
             | Self::RateLimitExceeded { .. }
             | Self::QueueFull { .. }
-            | Self::MaxHoldReached(_)
+            | Self::MaxHoldReached { .. }
             | Self::Unsupported { .. } => false,
         }
     }
@@ -173,7 +191,7 @@ impl Error {
             Self::InvalidKey(_)
             | Self::RateLimitExceeded { .. }
             | Self::QueueFull { .. }
-            | Self::MaxHoldReached(_)
+            | Self::MaxHoldReached { .. }
             | Self::Unsupported { .. } => false,
             Self::Refused(error) => match error {
                 WireError::Overloaded { .. }
@@ -503,7 +521,7 @@ mod tests {
                 retry_after: duration,
                 decisions: Vec::new(),
             },
-            Error::MaxHoldReached(duration),
+            Error::MaxHoldReached { max_hold: duration },
             Error::Refused(WireError::CountsUnavailable {
                 cause: Outage::Quarantine,
                 retry_ms: ms,

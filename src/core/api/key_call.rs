@@ -3,11 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::backend::{BoxFuture, KeyBackend, MIN_DISK_TIMEOUT, send};
+use super::backend::{Backend, BoxFuture, KeyBackend, MIN_DISK_TIMEOUT, send};
 use super::charge::Charge;
 use super::error::Error;
 use super::key::KeyTarget;
-use super::rate_limiter::{Backend, RateLimiter};
 use super::usage::{UsageReport, usage_report};
 use crate::policy::{Limits, MAX_LIMITS};
 use crate::protocol::call;
@@ -82,12 +81,9 @@ impl<T> fmt::Debug for KeyCall<'_, T> {
 }
 
 /// See `Client::usage`.
-pub(super) fn usage<'a>(
-    limiter: &'a dyn RateLimiter,
-    key: KeyTarget<'a>,
-) -> KeyCall<'a, UsageReport> {
+pub(super) fn usage(backend: Option<Backend>, key: KeyTarget<'_>) -> KeyCall<'_, UsageReport> {
     KeyCall::new(key, move |key| async move {
-        let Backend { keys, timeout } = Backend::of(limiter, "usage")?;
+        let Backend { keys, timeout } = Backend::require(backend, "usage")?;
         key.refuse_hash_as_text()?;
         let target = key.to_operator_wire()?;
         let usage = send(&*keys, call::key::usage(target), timeout).await?;
@@ -96,22 +92,22 @@ pub(super) fn usage<'a>(
 }
 
 /// See `Client::refund`.
-pub(super) fn refund<'a>(
-    limiter: &'a dyn RateLimiter,
-    key: KeyTarget<'a>,
+pub(super) fn refund(
+    backend: Option<Backend>,
+    key: KeyTarget<'_>,
     grant: Grant,
-) -> KeyCall<'a, u64> {
+) -> KeyCall<'_, u64> {
     KeyCall::new(key, move |key| async move {
-        let Backend { keys, timeout } = Backend::of(limiter, "refund")?;
+        let Backend { keys, timeout } = Backend::require(backend, "refund")?;
         let target = key.to_wire()?;
         send(&*keys, call::key::refund(target, grant), timeout).await
     })
 }
 
 /// See `Client::reset`.
-pub(super) fn reset<'a>(limiter: &'a dyn RateLimiter, key: KeyTarget<'a>) -> KeyCall<'a, ()> {
+pub(super) fn reset(backend: Option<Backend>, key: KeyTarget<'_>) -> KeyCall<'_, ()> {
     KeyCall::new(key, move |key| async move {
-        let Backend { keys, timeout } = Backend::of(limiter, "reset")?;
+        let Backend { keys, timeout } = Backend::require(backend, "reset")?;
         key.refuse_hash_as_text()?;
         let target = key.to_operator_wire()?;
         send(&*keys, call::key::reset(target), timeout).await?;
@@ -141,13 +137,13 @@ pub fn set_usage<'a>(
 }
 
 /// See `Client::pause`.
-pub(super) fn pause<'a>(
-    limiter: &'a dyn RateLimiter,
-    key: KeyTarget<'a>,
+pub(super) fn pause(
+    backend: Option<Backend>,
+    key: KeyTarget<'_>,
     duration: Duration,
-) -> KeyCall<'a, Duration> {
+) -> KeyCall<'_, Duration> {
     KeyCall::new(key, move |key| async move {
-        let Backend { keys, timeout } = Backend::of(limiter, "pause")?;
+        let Backend { keys, timeout } = Backend::require(backend, "pause")?;
         let target = key.to_wire()?;
         if duration.is_zero() {
             return Ok(Duration::ZERO);

@@ -55,19 +55,22 @@ use std::time::Duration;
 pub use admission::{Admission, admit, take_permits};
 pub use atomic_check::MAX_ATOMIC_CHECKS;
 pub use atomic_decision::AtomicDecision;
-pub use backend::{BackendError, BoxFuture, KeyBackend, MIN_DISK_TIMEOUT, send};
+pub use backend::{
+    Backend, BackendError, BoxFuture, KeyBackend, MIN_DISK_TIMEOUT, logs_failures, new_backend,
+    send,
+};
 pub use call_outcome::{Operation, Outcome, OutcomeResult};
 pub use cert_error::{CERT_EXPIRED_HINT, CertError};
 pub use charge::{Charge, ChargeError, charge_each};
 pub use check::{Check, to_request, to_target};
-pub use error::{ConnectError, Error};
+pub use error::{ConnectError, Error, timed_out};
 pub use hints::DenialHints;
 pub use key::{Key, KeyTarget};
 pub use key_call::{KeyCall, set_usage};
 pub use listing::{Page, UsageEntry, list_overrides, list_usage, read_page, usage_entry};
 pub use overrides::{delete_override, get_override, import_override, set_override};
 pub use rate_limiter::{
-    Backend, CheckCall, CheckFuture, CheckOptions, RateLimiter, ReserveCall, WaitCall, new_backend,
+    CheckCall, CheckFuture, CheckOptions, RateLimiter, ReserveCall, WaitCall, with_leases,
 };
 pub use reservation::{Reservation, SettleError, attach, detach, granted_ttl};
 pub use reserving::{DEFAULT_MAX_HOLD, Reserved};

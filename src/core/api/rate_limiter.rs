@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::admission::Admission;
 use super::atomic_decision::{AtomicDecision, check_all};
-use super::backend::{BoxFuture, KeyBackend, SharedBackend};
+use super::backend::{Backend, BoxFuture, KeyBackend};
 use super::charge::{Charge, charge_all};
 use super::check::Check;
 use super::error::Error;
@@ -95,7 +95,7 @@ pub trait RateLimiter: Send + Sync {
                 let decision = self.decide(only.clone(), CheckOptions::default()).await?;
                 return Ok(Admission::new(vec![decision].into()));
             }
-            let backend = Backend::of(self, "check_all")?;
+            let backend = Backend::require(self.backend(), "check_all")?;
             let decision = check_all(backend.keys, checks, backend.timeout).await?;
             Ok(Admission::new(decision))
         })
@@ -107,20 +107,6 @@ pub trait RateLimiter: Send + Sync {
         None
     }
 
-    /// Decides a check if that needs no waiting, as with a client's leased permits. Otherwise it
-    /// counts nothing and returns `None`, which is all that the default does.
-    ///
-    /// [`check`](Self::check) tries this first, to avoid allocating the future of
-    /// [`decide`](Self::decide).
-    fn try_decide(&self, _check: &Check<'_>) -> Option<Decision> {
-        None
-    }
-
-    /// Returns whether the limiter logs its failed checks, so that middleware need not.
-    fn logs_failures(&self) -> bool {
-        false
-    }
-
     /// Checks a key and counts the cost if allowed. See `Client::check`.
     fn check<'a>(&'a self, policy: &'a str, key: &'a str) -> CheckCall<'a>
     where
@@ -130,6 +116,7 @@ pub trait RateLimiter: Send + Sync {
             limiter: self,
             check: Check::new(policy, key),
             options: CheckOptions::default(),
+            leases: None,
         }
     }
 
@@ -193,7 +180,7 @@ pub trait RateLimiter: Send + Sync {
     {
         let checks = collect(checks);
         Box::pin(async move {
-            let backend = Backend::of(self, "charge")?;
+            let backend = Backend::require(self.backend(), "charge")?;
             charge_all(backend.keys, checks, backend.timeout).await
         })
     }
@@ -220,7 +207,7 @@ pub trait RateLimiter: Send + Sync {
     {
         let checks = collect(checks);
         Box::pin(async move {
-            let backend = Backend::of(self, "check_all")?;
+            let backend = Backend::require(self.backend(), "check_all")?;
             check_all(backend.keys, checks, backend.timeout).await
         })
     }
@@ -233,7 +220,7 @@ pub trait RateLimiter: Send + Sync {
     where
         Self: Sized,
     {
-        WaitAllCall::new(self, collect(checks))
+        WaitAllCall::new(self.backend(), collect(checks))
     }
 
     /// Blocks a key for all callers, for a while. See `Client::pause`.
@@ -246,7 +233,7 @@ pub trait RateLimiter: Send + Sync {
     where
         Self: Sized,
     {
-        key_call::pause(self, KeyTarget::new(policy, key), duration)
+        key_call::pause(self.backend(), KeyTarget::new(policy, key), duration)
     }
 
     /// Reads a key's usage of each limit. See `Client::usage`.
@@ -254,7 +241,7 @@ pub trait RateLimiter: Send + Sync {
     where
         Self: Sized,
     {
-        key_call::usage(self, KeyTarget::new(policy, key))
+        key_call::usage(self.backend(), KeyTarget::new(policy, key))
     }
 
     /// Refunds a grant. See `Client::refund`.
@@ -262,7 +249,7 @@ pub trait RateLimiter: Send + Sync {
     where
         Self: Sized,
     {
-        key_call::refund(self, KeyTarget::new(policy, key), grant)
+        key_call::refund(self.backend(), KeyTarget::new(policy, key), grant)
     }
 
     /// Clears a key's counts. See `Client::reset`.
@@ -270,41 +257,12 @@ pub trait RateLimiter: Send + Sync {
     where
         Self: Sized,
     {
-        key_call::reset(self, KeyTarget::new(policy, key))
+        key_call::reset(self.backend(), KeyTarget::new(policy, key))
     }
 }
 
 fn collect<'a>(checks: impl IntoIterator<Item = impl Into<Check<'a>>>) -> Vec<Check<'a>> {
     checks.into_iter().map(Into::into).collect()
-}
-
-/// A handle to a real limiter. A wrapper passes it on from [`RateLimiter::backend`].
-#[derive(Clone)]
-pub struct Backend {
-    pub(super) keys: SharedBackend<Error>,
-    pub(super) timeout: Duration,
-}
-
-impl Backend {
-    /// `method` is the call that needs the backend.
-    pub(super) fn of(
-        limiter: &(impl RateLimiter + ?Sized),
-        method: &'static str,
-    ) -> Result<Self, Error> {
-        limiter.backend().ok_or(Error::Unsupported { method })
-    }
-}
-
-impl fmt::Debug for Backend {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Backend").finish_non_exhaustive()
-    }
-}
-
-/// Creates the [`Backend`] of a real limiter, whose calls have this `timeout`.
-pub fn new_backend(keys: impl KeyBackend<Error>, timeout: Duration) -> Backend {
-    let keys = Arc::new(keys);
-    Backend { keys, timeout }
 }
 
 impl<L: RateLimiter + ?Sized> RateLimiter for Arc<L> {
@@ -329,14 +287,6 @@ impl<L: RateLimiter + ?Sized> RateLimiter for Arc<L> {
 
     fn backend(&self) -> Option<Backend> {
         L::backend(self)
-    }
-
-    fn try_decide(&self, check: &Check<'_>) -> Option<Decision> {
-        L::try_decide(self, check)
-    }
-
-    fn logs_failures(&self) -> bool {
-        L::logs_failures(self)
     }
 }
 
@@ -380,6 +330,18 @@ pub struct CheckCall<'a> {
     limiter: &'a dyn RateLimiter,
     check: Check<'a>,
     options: CheckOptions,
+    /// See [`with_leases`].
+    leases: Option<&'a dyn KeyBackend<Error>>,
+}
+
+/// Makes a plain check try [`KeyBackend::spend_lease`] first, which saves allocating the future of
+/// [`RateLimiter::decide`].
+#[inline]
+pub fn with_leases<'a>(call: CheckCall<'a>, leases: &'a dyn KeyBackend<Error>) -> CheckCall<'a> {
+    CheckCall {
+        leases: Some(leases),
+        ..call
+    }
 }
 
 impl CheckCall<'_> {
@@ -444,8 +406,9 @@ impl Future for CheckFuture<'_> {
             };
 
             // This cannot happen in `into_future`: a leased permit could expire before the poll.
-            let is_plain_check = !call.options.peek && call.options.max_wait.is_none();
-            if is_plain_check && let Some(decision) = call.limiter.try_decide(&call.check) {
+            if let Some(leases) = call.leases
+                && let Some(decision) = leases.spend_lease(&call.check)
+            {
                 return Poll::Ready(Ok(decision));
             }
 
@@ -601,7 +564,7 @@ impl<'a, D: Send + 'a> IntoFuture for ReserveCall<'a, D> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let backend = Backend::of(self.limiter, "reserve")?;
+            let backend = Backend::require(self.limiter.backend(), "reserve")?;
             let reserved =
                 reserve(backend.keys, backend.timeout, self.checks, self.options).await?;
             Ok(Reserved {
@@ -651,10 +614,6 @@ mod tests {
             self.calls.lock().push((check.permits(), options));
             Box::pin(std::future::ready(self.results.lock().next().unwrap()))
         }
-
-        fn try_decide(&self, check: &Check<'_>) -> Option<Decision> {
-            (check.key() == "leased").then_some(ALLOWED)
-        }
     }
 
     const ALLOWED: Decision = Decision::allow(10, 9);
@@ -677,14 +636,6 @@ mod tests {
         };
         let expected = [(3, plain), (1, peek), (4, plain), (5, plain)];
         assert_eq!(*mock.calls.lock(), expected);
-    }
-
-    #[tokio::test]
-    async fn only_a_plain_check_is_decided_without_a_future() {
-        let mock = Mock::new(vec![Ok(BRIEFLY_DENIED); 2]);
-        assert_eq!(mock.check("api", "leased").await.unwrap(), ALLOWED);
-        assert_eq!(mock.peek("api", "leased").await.unwrap(), BRIEFLY_DENIED);
-        assert!(mock.wait("api", "leased").await.is_err());
     }
 
     #[tokio::test]

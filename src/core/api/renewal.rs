@@ -65,7 +65,7 @@ impl Renewal {
                 biased;
                 () = sender.closed() => {}
                 () = sleep(max_hold.saturating_sub(since_grant.now())) => {
-                    _ = sender.send_replace(Err(Error::MaxHoldReached(max_hold)));
+                    _ = sender.send_replace(Err(Error::MaxHoldReached { max_hold }));
                 }
                 error = renew_until_failure(&weak, handle, validity, timeout, &sender) => {
                     if let Some(backend) = weak.upgrade() {
@@ -318,7 +318,7 @@ mod tests {
             let replies = [(waited_s, None), (0, None), (0, None)];
             let (owner, reservation) = reserve_with(&replies, options).await;
             let error = reservation.renewal_failed().await;
-            assert!(matches!(error, Error::MaxHoldReached(hold) if hold == 25 * SECOND));
+            assert!(matches!(error, Error::MaxHoldReached { max_hold } if max_hold == 25 * SECOND));
             assert_eq!(owner.clock.now().as_secs(), u64::from(waited_s) + 25);
             assert_eq!(*owner.requests.lock(), requests);
         }
@@ -328,7 +328,7 @@ mod tests {
     async fn a_forgotten_reservation_is_renewed_for_an_hour() {
         let (owner, reservation) = reserve(&vec![(0, None); 1000]).await;
         let error = reservation.renewal_failed().await;
-        assert!(matches!(error, Error::MaxHoldReached(_)), "{error:?}");
+        assert!(matches!(error, Error::MaxHoldReached { .. }), "{error:?}");
         sleep(TTL).await;
         assert_eq!(owner.requests.lock().last(), Some(&3580));
     }

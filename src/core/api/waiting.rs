@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use super::atomic_check::waiter::{WaitTimes, check_waiting};
 use super::atomic_decision::{AtomicDecision, Report};
-use super::backend::{BoxFuture, KeyBackend, send};
+use super::backend::{Backend, BoxFuture, KeyBackend, send};
 use super::call_outcome::Operation;
 use super::check::{Check, to_request};
 use super::error::Error;
-use super::rate_limiter::{Backend, RateLimiter};
 use super::stopwatch::Stopwatch;
 use crate::decision::Decision;
 use crate::protocol::call;
@@ -32,15 +31,15 @@ pub struct Granted<D = Decision> {
 #[derive(Clone)]
 #[must_use = "the checks do nothing unless awaited"]
 pub struct WaitAllCall<'a> {
-    limiter: &'a dyn RateLimiter,
+    backend: Option<Backend>,
     checks: Vec<Check<'a>>,
     max_wait: Duration,
 }
 
 impl<'a> WaitAllCall<'a> {
-    pub(super) fn new(limiter: &'a dyn RateLimiter, checks: Vec<Check<'a>>) -> Self {
+    pub(super) fn new(backend: Option<Backend>, checks: Vec<Check<'a>>) -> Self {
         Self {
-            limiter,
+            backend,
             checks,
             max_wait: Duration::MAX,
         }
@@ -59,7 +58,7 @@ impl<'a> IntoFuture for WaitAllCall<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let Backend { keys, timeout } = Backend::of(self.limiter, "wait_all")?;
+            let Backend { keys, timeout } = Backend::require(self.backend, "wait_all")?;
             let times = WaitTimes {
                 max_wait: self.max_wait,
                 waited: Duration::ZERO,

@@ -197,10 +197,25 @@ pub enum RangeError {
     Syntax,
     /// The address has bits set beyond the prefix, so either of them may be a mistake.
     #[error(
-        "the address has bits set beyond its first {0}; write the first address of the range, or a \
+        "the address has bits set beyond its first {prefix_len}; write the first address of the range, or a \
          longer prefix length"
     )]
-    HostBits(u8),
+    #[non_exhaustive]
+    HostBits {
+        /// The length of the prefix, as it was written.
+        prefix_len: u8,
+    },
+}
+
+/// Whether `text` is evidently meant as a range, even if it is not a valid one: something like
+/// an address, a slash, and something like a prefix length or a netmask.
+pub fn is_range_syntax(text: &str) -> bool {
+    let Some((address, length)) = text.split_once('/') else {
+        return false;
+    };
+    let is_dotted = |text: &str| text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
+    let like_ipv4 = address.contains('.') && is_dotted(address);
+    (like_ipv4 || looks_like_ipv6(address)) && is_dotted(length.trim())
 }
 
 impl AddressRange {
@@ -218,17 +233,6 @@ impl AddressRange {
     /// The addresses that a key stands for, if it is an address or a network.
     pub(super) fn of_key(key: &str) -> Option<Self> {
         parse_network(key).map(Self::new)
-    }
-
-    /// Whether `text` is evidently meant as a range, even if it is not a valid one: something like
-    /// an address, a slash, and something like a prefix length or a netmask.
-    pub fn is_range_syntax(text: &str) -> bool {
-        let Some((address, length)) = text.split_once('/') else {
-            return false;
-        };
-        let is_dotted = |text: &str| text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
-        let like_ipv4 = address.contains('.') && is_dotted(address);
-        (like_ipv4 || looks_like_ipv6(address)) && is_dotted(length.trim())
     }
 
     /// Whether `value` is an address in this range, or a [grouped](Ipv6Prefix::group) key whose
@@ -285,7 +289,8 @@ impl FromStr for AddressRange {
     fn from_str(text: &str) -> Result<Self, RangeError> {
         let network = parse_network(text).ok_or(RangeError::Syntax)?;
         if network != network.trunc() {
-            return Err(RangeError::HostBits(network.prefix_len()));
+            let prefix_len = network.prefix_len();
+            return Err(RangeError::HostBits { prefix_len });
         }
         Ok(Self::new(network))
     }
@@ -399,18 +404,21 @@ mod tests {
             ("10.0.0.1/32", Ok("10.0.0.1")),
             ("2001:0DB8::/32", Ok("2001:db8::/32")),
             ("::ffff:10.0.0.0/104", Ok("10.0.0.0/8")),
-            ("172.16.0.1/12", Err(RangeError::HostBits(12))),
+            (
+                "172.16.0.1/12",
+                Err(RangeError::HostBits { prefix_len: 12 }),
+            ),
             ("172.16/12", Err(RangeError::Syntax)),
             ("10.0.0.0/33", Err(RangeError::Syntax)),
             ("10.0.0.0/255.0.0.0", Err(RangeError::Syntax)),
             ("2001:db8:/32", Err(RangeError::Syntax)),
         ] {
-            assert!(AddressRange::is_range_syntax(text), "{text}");
+            assert!(is_range_syntax(text), "{text}");
             let range = text.parse::<AddressRange>().map(|range| range.to_string());
             assert_eq!(range, expected.map(String::from), "{text}");
         }
         for text in ["10.0.0.1", "10.0.0.1/login", "/v1.2/3", "12/7", "a:b/1"] {
-            assert!(!AddressRange::is_range_syntax(text), "{text}");
+            assert!(!is_range_syntax(text), "{text}");
         }
     }
 

@@ -193,7 +193,7 @@ impl KeyOverride {
         if self.expires_in_ms == Some(0) {
             return Err("expires_in_ms must be at least 1; omit it to never expire".to_owned());
         }
-        if !Self::are_names_storable(self.limits.as_ref(), self.timezone.as_deref()) {
+        if !are_names_storable(self.limits.as_ref(), self.timezone.as_deref()) {
             return Err(format!(
                 "the name of a tier or time zone must have at most {MAX_POLICY_NAME_BYTES} bytes"
             ));
@@ -207,33 +207,7 @@ impl KeyOverride {
         if self.is_block() {
             self.require_calendar_quota(&Limits::BLOCKED)?;
         }
-        self.validate_note()
-    }
-
-    /// Checks the [note](field@Self::note), as a node does before it stores the override.
-    ///
-    /// # Errors
-    /// A message for the user, which does not quote the note.
-    pub fn validate_note(&self) -> Result<(), String> {
-        let Some(note) = &self.note else {
-            return Ok(());
-        };
-        if !self.is_block() {
-            let reason = "only a block can have a note; send it together with the limit \
-                          `blocked`, or remove it";
-            return Err(reason.to_owned());
-        }
-        if note.len() > MAX_NOTE_BYTES {
-            return Err(format!(
-                "the note has {} bytes; shorten it to at most {MAX_NOTE_BYTES}",
-                note.len()
-            ));
-        }
-        if note.contains(char::is_control) {
-            let reason = "the note has a line break or another control character; remove it";
-            return Err(reason.to_owned());
-        }
-        Ok(())
+        validate_note(self)
     }
 
     /// Fails if the reset day or the time zone has no effect on `limits`.
@@ -256,17 +230,43 @@ impl KeyOverride {
         }
         Ok(())
     }
+}
 
-    /// Whether the names of a tier and a time zone are short enough for a row. A longer one would
-    /// not be decoded.
-    pub fn are_names_storable(limits: Option<&OverrideLimits>, timezone: Option<&str>) -> bool {
-        let tier = match limits {
-            Some(OverrideLimits::Tier(name)) => Some(name.as_str()),
-            Some(OverrideLimits::Limits(_)) | None => None,
-        };
-        let mut names = tier.into_iter().chain(timezone);
-        names.all(|name| name.len() <= MAX_POLICY_NAME_BYTES)
+/// Checks the [note](field@KeyOverride::note), as a node does before it stores the override.
+///
+/// # Errors
+/// A message for the user, which does not quote the note.
+pub fn validate_note(value: &KeyOverride) -> Result<(), String> {
+    let Some(note) = &value.note else {
+        return Ok(());
+    };
+    if !value.is_block() {
+        let reason = "only a block can have a note; send it together with the limit \
+                      `blocked`, or remove it";
+        return Err(reason.to_owned());
     }
+    if note.len() > MAX_NOTE_BYTES {
+        return Err(format!(
+            "the note has {} bytes; shorten it to at most {MAX_NOTE_BYTES}",
+            note.len()
+        ));
+    }
+    if note.contains(char::is_control) {
+        let reason = "the note has a line break or another control character; remove it";
+        return Err(reason.to_owned());
+    }
+    Ok(())
+}
+
+/// Whether the names of a tier and a time zone are short enough for a row. A longer one would
+/// not be decoded.
+pub fn are_names_storable(limits: Option<&OverrideLimits>, timezone: Option<&str>) -> bool {
+    let tier = match limits {
+        Some(OverrideLimits::Tier(name)) => Some(name.as_str()),
+        Some(OverrideLimits::Limits(_)) | None => None,
+    };
+    let mut names = tier.into_iter().chain(timezone);
+    names.all(|name| name.len() <= MAX_POLICY_NAME_BYTES)
 }
 
 /// Describes the override for a log: `tier pro; reset day 15; expires in 1 min`.

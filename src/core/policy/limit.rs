@@ -198,18 +198,21 @@ pub enum LimitError {
         "`{text}` is not a limit; write one like \"100/min\", \"10/s burst 50\", \
          \"1000/calendar-day\" or \"8 concurrent\""
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Syntax {
         /// The whole input.
         text: String,
     },
     /// The number of permits is not a whole number from 1 to 2^64 - 1.
     #[error("`{text}` is not a number of permits; expected a whole number of at least 1")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Permits {
         /// The invalid number.
         text: String,
     },
     /// A number has thousands separators. They are not accepted, because commas separate limits.
     #[error("`{text}` has a comma in a number; write `{suggestion}`")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     ThousandsSeparator {
         /// The invalid limit.
         text: String,
@@ -218,6 +221,7 @@ pub enum LimitError {
     },
     /// The window's unit is unknown.
     #[error("`{text}` is not a unit of time; expected ms, s, min, hour, day or week")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Unit {
         /// The invalid unit.
         text: String,
@@ -227,6 +231,7 @@ pub enum LimitError {
         "`{text}` has no fixed length; write {days}day for a sliding window, or calendar-{period} \
          for a quota that resets each {period}"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     CalendarUnit {
         /// The unit.
         text: String,
@@ -240,36 +245,42 @@ pub enum LimitError {
         "`{text}` is not a calendar period; expected calendar-minute, calendar-hour, calendar-day, \
          calendar-week, calendar-month or calendar-year"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     CalendarPeriod {
         /// The invalid period.
         text: String,
     },
     /// A calendar quota or a concurrency limit has a burst.
     #[error("`{text}` cannot have a burst; only a rate can, as in \"10/s burst 50\"")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Burst {
         /// The part before `burst`.
         text: String,
     },
     /// An empty token bucket would take longer than [`MAX_WINDOW_MS`] to refill.
     #[error("a burst of {burst} takes more than 366 days to refill; lower it, or raise the rate")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Refill {
         /// The burst.
         burst: u64,
     },
     /// A concurrency limit is higher than [`MAX_CONCURRENT`].
     #[error("a concurrency limit can be at most {MAX_CONCURRENT}, not {permits}")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Concurrency {
         /// The limit.
         permits: u64,
     },
     /// There are no limits, or more than [`MAX_LIMITS`].
     #[error("expected 1 to {MAX_LIMITS} limits, not {count}")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Count {
         /// The number of limits.
         count: usize,
     },
     /// `unlimited` or `blocked` is used where a number of permits is needed.
     #[error("`{text}` must stand alone, as the limit of a configured policy or of an override")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     NotAlone {
         /// The word.
         text: String,
@@ -279,6 +290,7 @@ pub enum LimitError {
         "`{text}` is a shadow limit, which only the limits of a policy or of a tier in limits.toml \
          can have; move it there, or remove `shadow` to enforce it"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Shadow {
         /// The limit, with the word `shadow`.
         text: String,
@@ -287,18 +299,21 @@ pub enum LimitError {
     #[error(
         "`{text}` cannot be a shadow limit; try it in a policy of its own, with `shadow = true`"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     ShadowConcurrency {
         /// The limit.
         text: String,
     },
     /// There are more than [`MAX_LIMITS`] shadow limits.
     #[error("expected at most {MAX_LIMITS} shadow limits, not {count}")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     ShadowCount {
         /// The number of shadow limits.
         count: usize,
     },
     /// The window is zero or longer than [`MAX_WINDOW_MS`].
     #[error("the window `{text}` is out of bounds; it must be from 1 ms to 366 days")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Window {
         /// The invalid window.
         text: String,
@@ -503,6 +518,7 @@ impl Limit {
 
     /// The bucket width of a sliding window in milliseconds: 1 for up to 64 permits, otherwise the
     /// window divided by [`BUCKETS_PER_WINDOW`], rounded up. 1 for other limits.
+    #[cfg(feature = "internals")]
     pub const fn bucket_ms(self) -> u64 {
         self.bucket_ms.get()
     }

@@ -24,6 +24,7 @@ pub use denial_cause::DenialCause;
 use descriptors::DescriptorRules;
 pub use key_override::{
     KeyOverride, MAX_NOTE_BYTES, OverrideEntry, OverrideLayer, OverrideLimits, ParseLayerError,
+    are_names_storable, validate_note,
 };
 pub use limit::{
     Algorithm, BUCKETS_PER_WINDOW, Limit, LimitError, LimitKind, Limits, MAX_CONCURRENT,

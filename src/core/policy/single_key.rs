@@ -6,7 +6,7 @@
 use core::net::IpAddr;
 
 use super::Limits;
-use super::address::{AddressRange, Ipv6Prefix, ends_with_range, parse_address};
+use super::address::{AddressRange, Ipv6Prefix, ends_with_range, is_range_syntax, parse_address};
 use crate::types::{BY_HASH, KeyHash, escape_key};
 
 const HASH_ADVICE: &str = "looks like the hash of a key; pass it as `key_hash` over HTTP, with \
@@ -131,7 +131,7 @@ fn meaning(key: &str, ipv6_prefix: Ipv6Prefix) -> Option<Meaning> {
     }
 
     let has_wildcard = text.starts_with('*') || text.ends_with('*');
-    let is_range = AddressRange::is_range_syntax(text) || ends_with_range(text, ipv6_prefix);
+    let is_range = is_range_syntax(text) || ends_with_range(text, ipv6_prefix);
     let is_address = |part: &str| AddressRange::of_key(part.trim()).is_some();
     let is_span_or_list = text.split(['-', ',']).all(is_address);
     (has_wildcard || is_range || is_span_or_list).then_some(Meaning::InvalidPattern)

@@ -16,6 +16,7 @@ use crate::types::{HumanDuration, KeyError, KeyHashError, MAX_KEY_BYTES};
 pub enum WireError {
     /// The node has no policy with this name.
     #[error("no policy is named `{name}`; `ratelimitctl policy list` lists them")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     UnknownPolicy {
         /// The requested name.
         name: String,
@@ -25,12 +26,14 @@ pub enum WireError {
     KeyEmpty,
     /// The key is longer than 256 bytes.
     #[error("{}", KeyError::TooLong { bytes: *bytes as usize })]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     KeyTooLong {
         /// The key's length.
         bytes: u32,
     },
     /// The cost exceeds one of the policy's limits, so it can never be granted.
     #[error("a cost of {cost} can never pass a limit of {limit}; send a smaller cost")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     CostAboveLimit {
         /// The requested cost.
         cost: u64,
@@ -42,6 +45,7 @@ pub enum WireError {
         "the node is overloaded; try again in {}",
         HumanDuration::from_ms(u64::from(*retry_ms))
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Overloaded {
         /// How long to wait before retrying.
         retry_ms: u32,
@@ -58,6 +62,7 @@ pub enum WireError {
     StorageFailed,
     /// The client and the node have no protocol version in common.
     #[error("this node speaks protocol versions {oldest} to {newest}; upgrade the older side")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     VersionMismatch {
         /// The oldest version that the node supports.
         oldest: u16,
@@ -66,6 +71,7 @@ pub enum WireError {
     },
     /// The frame could not be decoded, or was not expected at this point.
     #[error("the node could not read the request: {reason}")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Malformed {
         /// A short description of the problem.
         reason: String,
@@ -75,6 +81,7 @@ pub enum WireError {
     InlineLimitsDisabled,
     /// The request's inline limits, or their name, are invalid.
     #[error("the inline limit `{name}` is invalid: {reason}")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     InvalidInlineLimit {
         /// The requested name.
         name: String,
@@ -83,6 +90,7 @@ pub enum WireError {
     },
     /// The key already has the maximum number of open reservations.
     #[error("the key has {max} open reservations already; settle or cancel some")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     TooManyReservations {
         /// The maximum per key.
         max: u32,
@@ -92,6 +100,7 @@ pub enum WireError {
     UnknownReservation,
     /// The request contains too many checks.
     #[error("the request holds {items} checks, at most {max} are allowed; send several requests")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     BatchTooLarge {
         /// The number of checks in the request.
         items: u32,
@@ -100,12 +109,14 @@ pub enum WireError {
     },
     /// The caller's certificate does not have the role that the request requires.
     #[error("this requires a certificate with the role `{needed}`")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     RoleRefused {
         /// The required role.
         needed: String,
     },
     /// Another node owns the key's slot.
     #[error("slot {slot} is owned by node {owner:032x} at epoch {epoch}")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     NotOwner {
         /// The key's slot.
         slot: u16,
@@ -122,6 +133,7 @@ pub enum WireError {
     /// An admin command is not possible in the cluster's current state. Nothing has changed, unless
     /// the reason says so.
     #[error("{reason}")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     CommandRefused {
         /// Why the command was refused, and what to do instead.
         reason: String,
@@ -132,6 +144,7 @@ pub enum WireError {
         "the key's counts are unavailable: {cause}; try again in {}",
         HumanDuration::from_ms(*retry_ms)
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     CountsUnavailable {
         /// Why the counts are unavailable.
         cause: Outage,
@@ -146,6 +159,7 @@ pub enum WireError {
     ReservationRequired,
     /// An override, a usage or a time to live is not valid for its policy.
     #[error("{reason}")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     InvalidArgument {
         /// What is wrong, and what to do instead.
         reason: String,
@@ -153,6 +167,7 @@ pub enum WireError {
     /// The key has no counts yet, and its owner accepts no more keys for the policy. Existing keys
     /// keep working. This is no outage, so `on_failure` does not apply.
     #[error("the key is new, and {cause}")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     NewKeyRefused {
         /// Which resource is exhausted.
         cause: KeyRefusal,
@@ -162,6 +177,7 @@ pub enum WireError {
         "the policies have changed in the meantime, and version {version} is active; get them \
          again and repeat your change"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     PoliciesChanged {
         /// The active version.
         version: u64,
@@ -169,12 +185,14 @@ pub enum WireError {
     /// The slot that stores the policies, their history and the replica count is out of service.
     /// Nothing has changed, and all nodes keep enforcing their policies.
     #[error("nothing has changed: {reason}")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     CatalogUnavailable {
         /// What is wrong, and what to do about it.
         reason: String,
     },
     /// There is no room for another waiter. This is no outage, so `on_failure` does not apply.
     #[error("{scope} has too many waiters; let fewer requests wait at a time")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     QueueFull {
         /// Whose bound has been reached.
         scope: QueueScope,
@@ -193,6 +211,7 @@ pub enum WireError {
          the key, and try again in {}",
         HumanDuration::from_ms(u64::from(*retry_ms))
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     KeyOverloaded {
         /// How long to wait before retrying.
         retry_ms: u32,
@@ -295,6 +314,16 @@ impl WireError {
             None
         }
     }
+}
+
+/// Creates a [`WireError::Malformed`], for a request that the client cannot encode.
+pub const fn malformed(reason: String) -> WireError {
+    WireError::Malformed { reason }
+}
+
+/// Creates a [`WireError::Overloaded`], for a connection that a full node has refused.
+pub const fn overloaded(retry_ms: u32) -> WireError {
+    WireError::Overloaded { retry_ms }
 }
 
 impl From<KeyHashError> for WireError {

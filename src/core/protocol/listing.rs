@@ -125,11 +125,6 @@ impl UsageFilter {
         self.kind = Some(kind);
         self
     }
-
-    /// Whether limits of this type count towards a key's share.
-    pub fn considers(&self, kind: LimitKind) -> bool {
-        self.kind.is_none_or(|selected| selected == kind)
-    }
 }
 
 // Comparing the bits of `min_share` makes this an equivalence, even for NaN.
@@ -143,12 +138,17 @@ impl PartialEq for UsageFilter {
 
 impl Eq for UsageFilter {}
 
+/// Whether limits of this type count towards a key's share.
+pub fn counts_towards_share(filter: &UsageFilter, kind: LimitKind) -> bool {
+    filter.kind.is_none_or(|selected| selected == kind)
+}
+
 /// The highest share that a key has used of the limits that count, or 0 if there are none.
 #[expect(clippy::cast_precision_loss, reason = "a share needs few digits")]
 pub fn highest_share(filter: &UsageFilter, limits: &[WireUsage]) -> f64 {
     limits
         .iter()
-        .filter(|usage| filter.considers(usage.kind))
+        .filter(|usage| counts_towards_share(filter, usage.kind))
         .map(|usage| usage.used as f64 / usage.limit.max(1) as f64)
         .fold(0.0, f64::max)
 }

@@ -13,6 +13,7 @@ pub enum KeyError {
     Empty,
     /// The key is longer than [`MAX_KEY_BYTES`].
     #[error("the key has {bytes} bytes, at most {MAX_KEY_BYTES} are allowed; send a hash of it")]
+    #[non_exhaustive]
     TooLong {
         /// The key's length in bytes.
         bytes: usize,

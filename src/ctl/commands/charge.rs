@@ -57,7 +57,7 @@ fn explain(error: Error) -> CliError {
     const ADVICE: &str = "run `ratelimitctl usage POLICY KEY` before you charge a key again";
     match error {
         // The charge that has failed decides the exit code.
-        Error::PartlyCharged { source } => CliError::from(Error::clone(&source))
+        Error::PartlyCharged { source, .. } => CliError::from(Error::clone(&source))
             .hint(format!("some of the costs may have been counted; {ADVICE}")),
         _ if error.may_have_counted() => {
             CliError::from(error).hint(format!("the cost may have been counted; {ADVICE}"))

@@ -1,7 +1,7 @@
 //! A burst on a policy that fails open, which fills the queue from one node to the key's owner.
 
 use futures_util::future::{join, join_all};
-use ratelimit_client::Routing;
+use ratelimit_client::internal::avoid_owners;
 use ratelimit_core::api::Check;
 use ratelimit_core::decision::Decision;
 
@@ -17,7 +17,7 @@ const BATCH_SIZE: usize = 64;
 /// Sends the burst, and a check of another caller. If the cluster `is_healthy`, no check may be
 /// allowed uncounted, and the other caller must get a decision.
 pub(crate) fn start(world: &World, is_healthy: bool) {
-    let builder = world.client().routing(Routing::NonOwners);
+    let builder = avoid_owners(world.client());
     world.spawn(async move {
         let connect = || {
             builder

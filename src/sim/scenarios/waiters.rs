@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use rand::seq::SliceRandom;
+use ratelimit_client::internal::avoid_owners;
 use ratelimit_client::{ClientBuilder, Routing};
 use tokio::task::JoinSet;
 
@@ -173,8 +174,11 @@ pub(crate) fn evenly_spaced() {
 /// While the queues drain, successive owners are killed, stopped for a while, and shut down.
 pub(crate) fn with_failovers() {
     let mut run = Run::start(25 * SECOND, |world| {
-        let routings = [Routing::Owners, Routing::NonOwners, Routing::Endpoints];
-        routings.map(|routing| world.client().routing(routing))
+        [
+            world.client().routing(Routing::Owners),
+            avoid_owners(world.client()),
+            world.client().routing(Routing::Endpoints),
+        ]
     });
     let world = &mut run.world;
     let slot = world.slot_of(KEY);

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use futures_util::future::join_all;
 use rand::{random_bool, random_range};
 use ratelimit_client::Routing;
+use ratelimit_client::internal::avoid_owners;
 use ratelimit_core::policy::{KeyOverride, OverrideLayer};
 
 use super::limit_types::{self, LimitCaller, choose, override_with};
@@ -68,8 +69,11 @@ pub(crate) fn policy_file() -> String {
 /// Starts three clients, which run until `is_running` is cleared.
 pub(crate) fn start(world: &mut World, is_running: &Rc<Cell<bool>>) {
     for clock_speed in [SLOWEST_CLOCK, random_range(SLOWEST_CLOCK..=110), 100] {
-        let routing = choose(&[Routing::Owners, Routing::Owners, Routing::NonOwners]);
-        let builder = world.client().routing(routing).leases(true);
+        let is_forwarded = choose(&[false, false, true]);
+        let mut builder = world.client().routing(Routing::Owners).leases(true);
+        if is_forwarded {
+            builder = avoid_owners(builder);
+        }
         let environment = Rc::clone(world.environment());
         let is_running = Rc::clone(is_running);
         world.spawn_on_new_machine(clock_speed, async move |machine| {

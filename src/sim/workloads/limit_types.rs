@@ -9,7 +9,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use rand::seq::IndexedRandom;
 use rand::{random_bool, random_range};
-use ratelimit_client::{Client, ClientBuilder, Routing};
+use ratelimit_client::internal::avoid_owners;
+use ratelimit_client::{Client, ClientBuilder};
 use ratelimit_core::api::{Error, Reservation};
 use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::{KeyOverride, OverrideLayer, OverrideLimits, OverridePatch};
@@ -144,8 +145,11 @@ pub(crate) fn policy_file(policies: &[LimitSpec]) -> String {
 /// Starts a client that runs until the returned flag is cleared.
 pub(crate) fn start(world: &World) -> Rc<Cell<bool>> {
     let is_running = Rc::new(Cell::new(true));
-    let routing = choose(&[Routing::Nearest, Routing::NonOwners]);
-    let builder = world.client().routing(routing);
+    let is_forwarded = choose(&[false, true]);
+    let mut builder = world.client();
+    if is_forwarded {
+        builder = avoid_owners(builder);
+    }
     let environment = Rc::clone(world.environment());
     let keeps_running = Rc::clone(&is_running);
     world.spawn(async move {

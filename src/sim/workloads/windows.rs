@@ -1,13 +1,15 @@
 //! Clients that use every kind of request at random, and record the grants that they receive.
 
 use std::cell::Cell;
+use std::convert::identity;
 use std::fmt::Write as _;
 use std::rc::Rc;
 use std::time::Duration;
 
 use rand::seq::IndexedRandom;
 use rand::{random_bool, random_range};
-use ratelimit_client::{Client, Routing};
+use ratelimit_client::Client;
+use ratelimit_client::internal::avoid_owners;
 use ratelimit_core::api::{AtomicDecision, Check, Error, Reservation};
 use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::{Durability, Limit};
@@ -107,8 +109,8 @@ pub(crate) fn policy_file() -> String {
 /// until the returned flag is cleared.
 pub(crate) fn start(world: &World) -> Rc<Cell<bool>> {
     let is_running = Rc::new(Cell::new(true));
-    for routing in [Routing::Nearest, Routing::NonOwners] {
-        let builder = world.client().routing(routing);
+    for route in [identity, avoid_owners] {
+        let builder = route(world.client());
         let environment = Rc::clone(world.environment());
         let is_running = Rc::clone(&is_running);
         world.spawn(async move {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distributed_rate_limiter::Routing;
+use ratelimit_client::internal::avoid_owners;
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -114,7 +114,7 @@ async fn clients_that_reach_no_owner_are_served_by_the_others() {
     let mut random = random("clients_that_reach_no_owner");
     let cluster = Cluster::start(3, &policies()).await;
     // Every check goes to a node that has to forward it.
-    let client = cluster.client().routing(Routing::NonOwners);
+    let client = avoid_owners(cluster.client());
     let client = client.connect().await.unwrap();
     let load = load(&client, &mut random);
     wait_for_decisions(&load, 4_000).await;

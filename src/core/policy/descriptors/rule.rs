@@ -6,7 +6,7 @@ use strum::{Display, IntoStaticStr, VariantArray};
 use wildmatch::WildMatchPattern;
 
 use super::template::{KeyTemplate, join_values};
-use crate::policy::address::{AddressRange, RangeError};
+use crate::policy::address::{AddressRange, RangeError, is_range_syntax};
 use crate::types::standard_spelling;
 
 /// A condition on the value of a descriptor entry.
@@ -30,7 +30,7 @@ impl ValueMatch {
     /// # Errors
     /// [`RangeError`] if `text` looks like a range but is not a valid one.
     pub fn parse(text: &str) -> Result<Self, RangeError> {
-        if AddressRange::is_range_syntax(text) {
+        if is_range_syntax(text) {
             text.parse().map(Self::Range)
         } else if text.contains('*') {
             Ok(Self::Wildcard(text.to_owned()))

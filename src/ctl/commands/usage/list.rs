@@ -3,6 +3,7 @@
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use ratelimit_core::api::UsageFilter;
 use ratelimit_core::policy::LimitKind;
+use ratelimit_core::protocol::listing::counts_towards_share;
 use ratelimit_server::json::{KeyUsageBody, LimitUsage};
 use serde::Serialize;
 use strum::VariantArray;
@@ -61,7 +62,9 @@ impl ListArgs {
                     let page =
                         retry(async || client.list_usage(&filter, cursor.clone()).await).await?;
                     for mut entry in page.entries {
-                        entry.limits.retain(|usage| filter.considers(usage.kind));
+                        entry
+                            .limits
+                            .retain(|usage| counts_towards_share(&filter, usage.kind));
                         keys.push(KeyUsageBody::new(&filter.policy, entry));
                     }
                     cursor = page.next;

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use axum::body::Body;
 use http::{Method, StatusCode};
 use ratelimit_core::api::send;
-use ratelimit_core::policy::{KeyOverride, MAX_POLICY_NAME_BYTES, OverrideField, OverridePatch};
+use ratelimit_core::policy::{
+    KeyOverride, MAX_POLICY_NAME_BYTES, OverrideField, OverridePatch, validate_note,
+};
 use ratelimit_core::protocol::call;
 
 use super::keys::KeyRequest;
@@ -145,7 +147,7 @@ fn to_override(body: &SetOverrideBody) -> Result<KeyOverride, ApiError> {
         note: body.note.clone(),
         ..value
     };
-    match value.validate_note() {
+    match validate_note(&value) {
         Ok(()) => Ok(value),
         Err(reason) => invalid(&reason),
     }

@@ -181,7 +181,7 @@ pub(super) fn problem_code(error: &Error) -> &'static str {
         Error::Refused(WireError::Internal) => "internal",
         Error::QueueFull { .. } => "queue-full",
         Error::RateLimitExceeded { .. } => "denied",
-        Error::PartlyCharged { source } => problem_code(source),
+        Error::PartlyCharged { source, .. } => problem_code(source),
         Error::Closed => "closed",
         _ => "unexpected",
     }

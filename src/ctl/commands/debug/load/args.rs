@@ -6,7 +6,8 @@ use std::thread;
 use std::time::Duration;
 
 use clap::builder::RangedU64ValueParser;
-use ratelimit_client::Routing;
+use ratelimit_client::internal::avoid_owners;
+use ratelimit_client::{ClientBuilder, Routing};
 use ratelimit_config::parse_duration;
 use ratelimit_server::cli::output_file::ReplaceArgs;
 
@@ -149,13 +150,13 @@ pub(super) enum RouteArg {
     Others,
 }
 
-impl From<RouteArg> for Routing {
-    fn from(route: RouteArg) -> Self {
-        match route {
-            RouteArg::Nearest => Self::Nearest,
-            RouteArg::Owners => Self::Owners,
-            RouteArg::Endpoints => Self::Endpoints,
-            RouteArg::Others => Self::NonOwners,
+impl RouteArg {
+    pub(super) fn apply(self, builder: ClientBuilder) -> ClientBuilder {
+        match self {
+            Self::Nearest => builder.routing(Routing::Nearest),
+            Self::Owners => builder.routing(Routing::Owners),
+            Self::Endpoints => builder.routing(Routing::Endpoints),
+            Self::Others => avoid_owners(builder),
         }
     }
 }

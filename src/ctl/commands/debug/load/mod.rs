@@ -195,9 +195,9 @@ impl<'a> LoadRun<'a> {
                 let builder = self
                     .connector
                     .client_builder(self.args.deadline)?
-                    .routing(self.args.route.into())
                     .leases(self.args.leases)
                     .denial_cache_size(self.args.denial_cache);
+                let builder = self.args.route.apply(builder);
                 clients.push(builder.connect().await?);
             }
             Ok(())
