@@ -4,6 +4,7 @@ use std::hash::{DefaultHasher, Hasher as _};
 use std::time::Duration;
 
 use bytesize::ByteSize;
+use ratatui::text::Span;
 pub(crate) use ratelimit_cluster::overview::format::{
     DisplayNodeId, PolicyHash, escape, escape_truncated, join, number, per_second, plural,
 };
@@ -103,18 +104,26 @@ pub(crate) fn descriptor_entries(entries: &[EntryMatch]) -> String {
     join(entries.iter().map(format), ", ")
 }
 
-/// Escapes `key`, and shortens it to `width` characters. A key that is too long ends with a checksum,
+/// Escapes `key`, and shortens it to `width` columns. A key that is too long ends with a checksum,
 /// as in `customer-…#5c0e19a7`, which tells it from others that begin alike.
 pub(crate) fn abbreviate_key(key: &str, width: usize) -> String {
-    let escaped = escape_key(key);
-    if escaped.len() <= width {
-        return escaped;
+    let mut shown = escape_key(key);
+    if columns(&shown) <= width {
+        return shown;
     }
     let mut hasher = DefaultHasher::new();
     hasher.write(key.as_bytes());
     let ending = format!("…#{:08x}", hasher.finish() >> 32);
-    let room = width.saturating_sub(ending.chars().count());
-    escaped.chars().take(room).chain(ending.chars()).collect()
+    let room = width.saturating_sub(columns(&ending));
+    while columns(&shown) > room {
+        shown.pop();
+    }
+    shown + &ending
+}
+
+/// The width of `text` in a terminal, where a character such as `田` takes two columns.
+pub(crate) fn columns(text: &str) -> usize {
+    Span::raw(text).width()
 }
 
 /// Escapes `text`, and ends it with an ellipsis if it has more than `width` characters.
@@ -128,6 +137,13 @@ pub(crate) fn ellipsize(text: &str, width: u16) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_checksum_of_a_key_with_wide_letters_fits_its_column() {
+        let shown = abbreviate_key("田中太郎田中太郎", 18);
+        assert!(shown.starts_with("田中太郎…#"), "{shown}");
+        assert_eq!(columns(&shown), 18);
+    }
 
     #[test]
     fn percentages_round_to_one_decimal() {

@@ -171,9 +171,9 @@ pub(crate) fn fit_to_screen(text: &str, width: Option<usize>, height: usize) -> 
     format!("{head}… {} more lines\n", text.lines().count() - kept)
 }
 
-/// Counts the characters of `text`, ignoring color codes.
+/// Counts the columns of `text`, ignoring color codes.
 fn display_width(text: &str) -> usize {
-    strip_str(text).map(|part| part.chars().count()).sum()
+    strip_str(text).map(crate::format::columns).sum()
 }
 
 fn write_stdout(text: &str) -> Result<(), StdoutError> {

@@ -2,18 +2,32 @@
 
 /// Writes a key so that no other key looks the same.
 ///
-/// Only visible ASCII characters, and single spaces between other characters, stand for themselves.
-/// Many of the others have no shape, or that of another one, such as the Cyrillic `\u{430}` and the
-/// Latin `a`. A backslash is doubled, so that a key cannot imitate an escape.
+/// Only visible ASCII characters, and single spaces between other characters, can be trusted to
+/// stand for themselves. Many of the others have no shape, or that of another one, such as the
+/// Cyrillic `\u{430}` and the Latin `a`. So they are escaped, and a backslash is doubled.
 ///
-/// `escapeKey` in the console's `format.js` must give the same results.
+/// Nobody can read a name in escapes, so a key with other letters or digits is written twice, as in
+/// `josé (jos\u{e9})`.
+///
+/// The console has this rule as `escapeKey`. Both are tested with `tests/it/cli/shown_keys.json`.
 pub fn escape_key(key: &str) -> String {
+    let readable = escape_except(key, char::is_alphanumeric);
+    let exact = escape_except(key, |_| false);
+    if readable == exact {
+        return exact;
+    }
+    format!("{readable} ({exact})")
+}
+
+/// Escapes the characters that could make `key` look like another, apart from those that are kept.
+fn escape_except(key: &str, is_kept: fn(char) -> bool) -> String {
     let mut out = String::new();
     for (index, c) in key.char_indices() {
         match c {
             ' ' if is_between_words(key, index) => out.push(c),
             ' ' => out.extend(c.escape_unicode()),
             '"' | '\'' => out.push(c),
+            _ if is_kept(c) => out.push(c),
             _ => out.extend(c.escape_default()),
         }
     }
@@ -74,21 +88,6 @@ const fn is_invisible(c: char) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_key_cannot_pass_for_another() {
-        for (key, shown) in [
-            ("o'neil \"a\" b", "o'neil \"a\" b"),
-            (" acme ", r"\u{20}acme\u{20}"),
-            ("a  b", r"a\u{20}\u{20}b"),
-            ("acme\u{a0}", r"acme\u{a0}"),
-            (r"acme\u{a0}", r"acme\\u{a0}"),
-            ("\u{430}cme\u{1f600}", r"\u{430}cme\u{1f600}"),
-            ("\t\r\n\0\x7f", r"\t\r\n\u{0}\u{7f}"),
-        ] {
-            assert_eq!(escape_key(key), shown);
-        }
-    }
 
     #[test]
     fn control_and_invisible_characters_are_escaped() {

@@ -1,6 +1,6 @@
 //! Commands that contact a node, tested against an in-process one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::UdpSocket;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Output;
@@ -370,6 +370,19 @@ fn the_list_of_policies_has_their_settings() {
     assert!(listing.contains("max_keys 500, secret_keys"), "{listing}");
 }
 
+/// The test of the console uses the same examples.
+#[test]
+fn keys_are_shown_as_in_the_console() {
+    let examples: BTreeMap<String, String> =
+        serde_json::from_str(include_str!("shown_keys.json")).unwrap();
+    let server = InProcessNode::from_toml("policy.api.limit = '1/hour'");
+    for (key, shown) in examples {
+        let blocked = server.ctl(&["block", "api", &key]);
+        let expected = format!("blocked key {shown} under policy api until it is unblocked\n");
+        assert_eq!(text(&blocked.stdout), expected);
+    }
+}
+
 #[test]
 fn different_keys_look_different_in_tables() {
     let server = InProcessNode::from_toml("policy.api = { limit = '1/hour', store_keys = true }");
@@ -393,8 +406,13 @@ fn different_keys_look_different_in_tables() {
     for command in [["usage", "api"], ["override", "list"], ["debug", "hot"]] {
         let listed = server.ctl(&command);
         let listing = text(&listed.stdout);
-        let words = listing.split_whitespace();
-        let shown = words.filter(|word| word.contains("cme") || word.starts_with("kkk"));
+        // To a reader, the Cyrillic letter is the Latin one, and any blank is a space.
+        let seen = listing.replace('\u{430}', "a").replace('\u{a0}', " ");
+        let cells = seen
+            .lines()
+            .flat_map(|line| line.split("  "))
+            .map(str::trim);
+        let shown = cells.filter(|cell| cell.contains("cme") || cell.starts_with("kkk"));
         let shown: BTreeSet<_> = shown.collect();
         assert_eq!(shown.len(), keys.len(), "{listing}");
     }

@@ -337,7 +337,8 @@ fn diff_file_overrides(old: &Policy, new: &Policy) -> Vec<String> {
         format!("override \"{range}\"")
     }));
     details.extend(diff_map(&old.prefixes, &new.prefixes, |prefix| {
-        format!("override \"{}*\"", abbreviate_key(prefix, MAX_KEY_CHARS))
+        let pattern = format!("{prefix}*");
+        format!("override \"{}\"", abbreviate_key(&pattern, MAX_KEY_CHARS))
     }));
     details
 }

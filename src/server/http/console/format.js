@@ -97,8 +97,13 @@ function utcOffset(ms) {
 /** Everything but visible ASCII characters and single spaces within the text, and the backslash. */
 const AMBIGUOUS = /[^ -~]|\\|(?<=^| ) | (?= |$)/gu;
 const SHORT_ESCAPES = { "\t": "\\t", "\r": "\\r", "\n": "\\n", "\\": "\\\\" };
+const LETTER_OR_DIGIT = /[\p{Alphabetic}\p{N}]/u;
 
-/** Writes a key so that no other key looks the same. It must give the same results as `escape_key` in Rust. */
+const escapeCharacter = (character) => SHORT_ESCAPES[character] ?? `\\u{${character.codePointAt(0).toString(16)}}`;
+
+/** Writes a key so that no other key looks the same, by the rule that `escape_key` in Rust explains. */
 export function escapeKey(key) {
-  return key.replace(AMBIGUOUS, (character) => SHORT_ESCAPES[character] ?? `\\u{${character.codePointAt(0).toString(16)}}`);
+  const readable = key.replace(AMBIGUOUS, (character) => (LETTER_OR_DIGIT.test(character) ? character : escapeCharacter(character)));
+  const exact = key.replace(AMBIGUOUS, escapeCharacter);
+  return readable === exact ? exact : `${readable} (${exact})`;
 }

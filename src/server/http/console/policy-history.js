@@ -114,7 +114,7 @@ function describeChanges(policy, before, after) {
 function lines(settings) {
   const line = ({ name, value, change }) => {
     const element = { removed: "del", added: "ins" }[change] ?? "div";
-    return html(element, {}, format.escapeKey(`${name} = ${value}`));
+    return html(element, {}, `${format.escapeKey(name)} = ${format.escapeKey(String(value))}`);
   };
   const omitted = settings.length - MAX_LINES;
   return html(

@@ -47,7 +47,7 @@ export function accessNotice(role, subject) {
 }
 
 export function keyLink({ policy, key }) {
-  return html("a", { href: pageUrl("lookup", listedKey({ policy, key })), class: "key", title: escapeKey(key) }, escapeKey(key));
+  return html("a", { href: pageUrl("lookup", listedKey({ policy, key })), class: "key" }, escapeKey(key));
 }
 
 export const policyLink = (policy) => html("a", { href: pageUrl("policy", { policy }) }, policy);
@@ -56,7 +56,7 @@ export function keyHeading({ policy, key, key_hash }, tags) {
   return html(
     "header",
     {},
-    html("h3", {}, html("bdi", { class: "key" }, escapeKey(key_hash || key))),
+    html("h3", {}, html("span", { class: "key" }, escapeKey(key_hash || key))),
     html("span", { class: "caption" }, `policy ${policy}`),
     tags,
   );
