@@ -2,25 +2,21 @@
 
 use std::time::Duration;
 
-use ratelimit_client::Client;
 use ratelimit_client::admin::LimitInspection;
-use ratelimit_core::api::{Error, Key, KeyBackend as _, KeyTarget};
 use ratelimit_core::policy::{KeyOverride, LimitKind, OverridePatch};
-use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::client::Namespace;
-use ratelimit_core::protocol::listing::{ListEntry, ListFilter, ListRequest};
 use ratelimit_server::json::{OverrideBody, OverrideChangeBody};
 use serde::Serialize;
 
+use super::denial_blocks;
 use super::inspect::inspect_key;
 use super::overrides::args::{Target, TargetArgs, parse_expiry};
 use super::overrides::describe_override;
-use crate::connect::{Connector, REQUEST_TIMEOUT};
+use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{duration, millis, plural};
+use crate::format::{duration, millis};
 use crate::output::{Output, Page, RED, Render, eprint_line};
 use crate::pattern_key::Removal;
-use crate::retry::retry;
 
 const BLOCK_HELP: &str = "\
 Examples:
@@ -138,10 +134,7 @@ impl UnblockArgs {
         let target = self.target.get();
         let (policy, key) = target.parts();
         if self.from_block_for {
-            let lift = async |client: &Client| lift_denial_blocks(client, policy).await;
-            let lifted = connector.with_admin_client(lift).await?;
-            output.print(&UnblockPolicyOutput { policy, lifted })?;
-            return Ok(Exit::Success);
+            return denial_blocks::lift_all(connector, output, policy).await;
         }
 
         let block = connector
@@ -177,65 +170,6 @@ impl UnblockArgs {
 /// A concurrency limit does not count, because it starts no block.
 fn is_exhausted(limit: &LimitInspection) -> bool {
     limit.kind != LimitKind::Concurrency && limit.used >= limit.permits
-}
-
-/// Lifts every block that the `block_for` of `policy` has imposed, and returns their number.
-async fn lift_denial_blocks(client: &Client, policy: &str) -> Result<u64, Error> {
-    let mut request = ListRequest {
-        filter: ListFilter::DenialBlocks {
-            policy: policy.to_owned(),
-        },
-        cursor: None,
-    };
-    let mut lifted = 0;
-    loop {
-        let read_page = async || -> Result<_, Error> {
-            let call = call::key::list(request.clone());
-            let response = client.execute(call.request(), REQUEST_TIMEOUT).await?;
-            Ok(call.result(response)?)
-        };
-        let (entries, next) = retry(read_page).await?;
-        for entry in entries {
-            let ListEntry::Override(entry) = entry else {
-                return Err(Error::UnexpectedResponse);
-            };
-            // A secret key is listed by its hash.
-            let key = entry.key.parse().map_or(Key::Text(&entry.key), Key::Hash);
-            let target = KeyTarget::new(policy, key);
-            let lift = async || -> Result<bool, Error> {
-                let call = call::key::lift_denial_block(target.to_wire()?);
-                let response = client.execute(call.request(), REQUEST_TIMEOUT).await?;
-                Ok(call.result(response)?)
-            };
-            lifted += u64::from(retry(lift).await?);
-        }
-        if next.is_none() {
-            return Ok(lifted);
-        }
-        request.cursor = next;
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct UnblockPolicyOutput<'a> {
-    policy: &'a str,
-    lifted: u64,
-}
-
-impl Render for UnblockPolicyOutput<'_> {
-    fn render(&self, page: &mut Page) {
-        let blocks = plural(self.lifted, "block");
-        let policy = self.policy;
-        page.line(&format!(
-            "lifted {blocks} that `block_for` had imposed under policy {policy}"
-        ));
-        if self.lifted > 0 {
-            page.line(
-                "the keys keep their usage, so a new denial can block one again; to clear a key's \
-                 usage, use `ratelimitctl reset`",
-            );
-        }
-    }
 }
 
 #[derive(Debug, Serialize)]

@@ -8,6 +8,7 @@ pub(crate) mod check;
 pub(crate) mod cluster;
 pub(crate) mod config;
 pub(crate) mod debug;
+mod denial_blocks;
 pub(crate) mod inspect;
 pub(crate) mod node;
 pub(crate) mod overrides;

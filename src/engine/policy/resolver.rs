@@ -221,18 +221,28 @@ impl Resolver {
         policy: &'a ActivePolicy,
         target: &PolicyKey<'a>,
     ) -> Result<KeyQuery<'a>, WireError> {
-        if !target.is_by_hash() {
-            return self.key_query(policy, target.key, 0);
-        }
-        // Addresses are listed as text, so assume that this key is not one, and has the policy's own
+        // Addresses are listed as text, so assume that a hash is not one, and has the policy's own
         // limits. In case it is, `needs_text_to_convert` keeps its counts from being converted.
-        if !policy.policy.overrides_only_addresses() {
+        if target.is_by_hash() && !policy.policy.overrides_only_addresses() {
             let reason = format!(
                 "policy `{}` has file overrides, so a key's limits depend on its text; name the \
                  key by its text",
                 policy.name
             );
             return Err(WireError::InvalidArgument { reason });
+        }
+        self.query_ignoring_limits(policy, target)
+    }
+
+    /// Like [`Self::command_query`], for a command that does not use the key's limits. It accepts a
+    /// hash under any policy, so the limits in the query may not be those of the key.
+    pub(crate) fn query_ignoring_limits<'a>(
+        &self,
+        policy: &'a ActivePolicy,
+        target: &PolicyKey<'a>,
+    ) -> Result<KeyQuery<'a>, WireError> {
+        if !target.is_by_hash() {
+            return self.key_query(policy, target.key, 0);
         }
         let hash = self.key_hash(target)?;
         let mut query = self.key_query(policy, target.key, 0)?;

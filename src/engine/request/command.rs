@@ -546,7 +546,7 @@ impl CommandHandler<'_> {
         self.check_available(target)?;
         configured_name(&target.policy)?;
         let policy = self.resolver.find_policy(&target.plain_policy())?;
-        let query = self.resolver.command_query(&policy, target)?;
+        let query = self.resolver.query_ignoring_limits(&policy, target)?;
         let (lifted, barrier) =
             self.keys
                 .change_synced(query, on_evicted, key::lift_denial_block)?;

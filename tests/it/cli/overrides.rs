@@ -250,6 +250,37 @@ fn one_command_lifts_only_the_blocks_from_block_for_even_while_they_are_suspende
 }
 
 #[test]
+fn a_rollback_names_the_command_that_releases_every_victim() {
+    let policies = |limit: &str| {
+        format!("[policy.login]\nlimit = '{limit}'\nblock_for = '1day'\noverride.ci = '99/s'")
+    };
+    let server = InProcessNode::from_toml(&policies("1000/hour"));
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join("limits.toml");
+    fs::write(&path, policies("1/hour")).unwrap();
+    server.json(&["policy", "apply", path.to_str().unwrap(), "--yes"]);
+
+    // Such a key is listed by its hash, which other commands refuse if the file has overrides.
+    let like_a_hash = format!("hash:{:032x}-{:08x}", 1, 2);
+    let checks = ["victim", &like_a_hash].map(|key| format!("check login {key}"));
+    let check_all = || checks.each_ref().map(|check| exit(&server, check));
+    assert_eq!([check_all(), check_all()], [[0, 0], [1, 1]]);
+
+    let rolled_back = server.ctl(&["policy", "rollback", "--yes"]);
+    let command = "unblock login --from-block-for";
+    let advice = format!("`ratelimitctl {command}`");
+    assert!(
+        text(&rolled_back.stderr).contains(&advice),
+        "{rolled_back:?}"
+    );
+    assert_eq!(check_all(), [1, 1]);
+
+    let report = json!({"policy": "login", "lifted": 2, "not_lifted": 0});
+    assert_eq!(run(&server, command), report);
+    assert_eq!(check_all(), [0, 0]);
+}
+
+#[test]
 fn set_changes_only_what_it_names_and_says_what_hides_it() {
     let server = InProcessNode::from_toml(POLICIES);
     let plan = run(&server, "override set api acme --tier pro");

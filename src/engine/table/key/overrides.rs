@@ -98,7 +98,8 @@ pub(crate) fn lift_inline_pause(
     Ok((pause, commit_seq))
 }
 
-/// Like [`change_override`], to lift only the block that `block_for` has imposed.
+/// Like [`change_override`], to lift only the block that `block_for` has imposed. The query need
+/// not know the key's limits.
 pub(crate) fn lift_denial_block(
     key: &mut LockedKey<'_>,
 ) -> Result<(Option<KeyOverride>, Option<u64>), UpdateError> {
@@ -107,8 +108,7 @@ pub(crate) fn lift_denial_block(
     let Some(index) = found.filter(|_| block.is_some()) else {
         return Ok((None, key.confirm_ownership()));
     };
-    let effective = EffectiveLimits::of(key, found);
-    quarantine::expire_or_refuse_write(key, found, &effective)?;
+    quarantine::refuse_write(key)?;
 
     change_layers(key, index, Layers::lift_denial_block);
     Ok((block, key.record_rewrite(index)))

@@ -98,6 +98,16 @@ pub(super) fn expire_or_refuse_write(
     Ok(())
 }
 
+/// Like [`expire_or_refuse_write`], if the query may not know the key's limits. Only they tell
+/// whether the quarantine has run out, so it is left to the key's next check to remove it.
+pub(super) fn refuse_write(key: &LockedKey<'_>) -> Result<(), UpdateError> {
+    let Some(quarantine) = key.stripe.quarantine().get(key.query.id) else {
+        return Ok(());
+    };
+    let retry_after_ms = quarantine.left_ms(MAX_WINDOW_MS, key.now);
+    Err(KeyUnavailable::Quarantined { retry_after_ms }.into())
+}
+
 /// Whether a quarantine may apply to an inline key whose limits the query does not know. A key
 /// with counts is judged by their sliding windows, and any other by the longest possible one.
 pub(crate) fn may_be_quarantined(key: &LockedKey<'_>) -> Result<bool, UpdateError> {
