@@ -183,6 +183,28 @@ fn a_node_warns_if_its_certificate_lacks_the_advertised_host() {
 }
 
 #[test]
+fn a_node_that_listens_on_ipv4_refuses_to_advertise_ipv6() {
+    let sandbox = Sandbox::new("[policy.api]\nlimit = \"5/hour\"\n");
+    // The first run generates the certificates.
+    sandbox.start().stop();
+    let listen = SocketAddr::from(([127, 0, 0, 1], 0));
+    let data = tempfile::TempDir::new().unwrap();
+    let mut command = Command::new(ratelimitd());
+    command.args(["serve", "--listen", "127.0.0.1:0"]);
+    command.arg("--policies").arg(sandbox.policies());
+    command.arg("--certs").arg(sandbox.certs());
+    command.arg("--data-dir").arg(data.path());
+    command.env("RATELIMITD_STORAGE_MIN_FREE_SPACE", "0B");
+    command.env_remove("RUST_LOG");
+    command.args(["--advertise", "[::1]:7400", "--join", "[::1]:7400"]);
+    let mut node = Node::spawn(command, listen);
+    assert_eq!(node.log().wait_for("waiting to join"), None);
+    assert_eq!(node.wait(), Some(1));
+    let log = node.log().wait_for_end();
+    assert!(log.contains("which is only IPv4; set `listen`"), "{log}");
+}
+
+#[test]
 fn dev_nodes_join_each_other_on_any_address() {
     let mut command = Command::new(ratelimitd());
     command.args(["dev", "--nodes", "2", "--listen", "127.0.0.2:0"]);
