@@ -91,7 +91,10 @@ export interface Rejection {
   checks?: readonly Check[];
   /** The decisions on all of the request's checks, if the client has returned any. */
   decision?: AtomicDecision;
-  /** The error that has led to a 400 or a 503, if there was one. */
+  /**
+   * The error that has led to a 400 or a 503, if there was one. If the request has no key, its code
+   * is `key-empty`.
+   */
   error?: RateLimiterError;
 }
 
@@ -137,7 +140,10 @@ export function createEvaluator<Request>(
     const checks: Check[] = [];
     for (const rule of rules) {
       if (await isExempt(rule, request)) continue;
-      const check = await checkOf(rule, request);
+      const key = (await rule.key(request)) ?? "";
+      // The rule's other functions may rely on what the request lacks.
+      if (key === "") return { headers: {}, rejection: missingKey() };
+      const check = await checkOf(rule, request, key);
       if (!check) return { headers: {}, rejection: { ...INVALID } };
       checks.push(check);
     }
@@ -177,9 +183,17 @@ async function isExempt<Request>(rule: Rule<Request>, request: Request): Promise
   return result === true;
 }
 
+function missingKey(): Rejection {
+  const error = new InvalidRequestError("the request has no key", { code: "key-empty" });
+  return { ...INVALID, error };
+}
+
 /** Returns nothing if the request's key or cost cannot be sent, such as the list in `?id=1&id=2`. */
-async function checkOf<Request>(rule: Rule<Request>, request: Request): Promise<Check | undefined> {
-  const key = (await rule.key(request)) ?? "";
+async function checkOf<Request>(
+  rule: Rule<Request>,
+  request: Request,
+  key: string | number,
+): Promise<Check | undefined> {
   const isValidKey = typeof key === "string" ? !/\p{Surrogate}/u.test(key) : Number.isFinite(key);
   const cost = typeof rule.cost === "function" ? await rule.cost(request) : (rule.cost ?? 1);
   if (!isValidKey || !isValidCost(cost)) return undefined;

@@ -183,12 +183,16 @@ function requireWhole(value: number, name: string, policy: string): void {
 export function normalizeChecks(checks: readonly Check[]): (Check & { cost: number })[] {
   return checks.map(({ policy, key, cost = 1, limit }) => {
     requireWhole(cost, "the cost", policy);
-    if (isLongerThan(key ?? "", MAX_KEY_BYTES)) {
+    // A node would refuse it too, but during an outage `onUnavailable` could allow it.
+    if (!key) {
+      const message = `the key for policy "${policy}" is empty`;
+      throw new InvalidRequestError(message, { code: "key-empty" });
+    }
+    if (isLongerThan(key, MAX_KEY_BYTES)) {
       const message = `the key for policy "${policy}" has more than ${MAX_KEY_BYTES} bytes; hash it`;
       throw new InvalidRequestError(message, { code: "key-too-long" });
     }
-    // Without a key, the node would derive one from this client's request.
-    return { policy, key: key ?? "", cost, limit: limit ?? undefined };
+    return { policy, key, cost, limit: limit ?? undefined };
   });
 }
 

@@ -387,6 +387,14 @@ test("invalid requests are errors, even if outages are allowed", async () => {
   await assert.rejects(lenient.check("api", "a", { cost: Number.NaN }), { name, message: /NaN/ });
 });
 
+test("an empty key is an error even during an outage", async () => {
+  const lenient = connect(REFUSING, { onUnavailable: "allow" });
+  const empty = { code: "key-empty" };
+  await assert.rejects(lenient.check("api", ""), empty);
+  await assert.rejects(lenient.reserve("api", ""), empty);
+  await assert.rejects(lenient.wait("api", "", { maxWaitMs: 1 }), empty);
+});
+
 test("oversized requests are rejected without being sent", async () => {
   const lenient = connect(REFUSING, { onUnavailable: "allow" });
   const huge = "x".repeat(8 << 20);

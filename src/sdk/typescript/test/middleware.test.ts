@@ -164,6 +164,12 @@ for (const [name, application] of Object.entries({ Express: withExpress, Hono: w
       assert.match(headers.get("ratelimit-policy") ?? "", /"api";q=100;w=60/);
     });
 
+    test("rejects a request without a key even during an outage", async (t) => {
+      await using client = new Client({ endpoints: [REFUSING], onUnavailable: "allow", ...SILENT });
+      const get = await serve(t, application(client, ["api"]));
+      assert.equal((await get("")).status, 400);
+    });
+
     test("lets a hook log the key and the cause", async (t) => {
       const logged: Rejection[] = [];
       const log = (rejection: Rejection) => logged.push(rejection);
@@ -208,6 +214,18 @@ test("an Express hook may respond later, however it declares its parameters", as
   const get = await serve(t, express().use(middleware));
   const { status, body } = await get("anyone");
   assert.deepEqual([status, body], [429, "rendered"]);
+});
+
+test("a hook can answer a missing key with 401, even if the rule needs a user", async (t) => {
+  const needsUser = () => assert.fail("there is no user");
+  const middleware = expressMiddleware(
+    admin,
+    { policy: needsUser, key: () => undefined, cost: needsUser, limit: needsUser },
+    { onRejected: ({ error }, _req, res) => res.status(401).send(error?.code) },
+  );
+  const get = await serve(t, express().set("env", "test").use(middleware));
+  const { status, body } = await get("");
+  assert.deepEqual([status, body], [401, "key-empty"]);
 });
 
 describe("an error that a handler does not catch", () => {
