@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_core::api::{ConnectError, Outcome, Stopwatch};
+use ratelimit_core::api::{ConnectError, Outcome, Stopwatch, new_connect_error};
 use ratelimit_core::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT};
 use ratelimit_core::protocol::{MAX_MTU, MIN_MTU};
 use ratelimit_core::types::Role;
@@ -388,10 +388,5 @@ fn check_range(
         return Ok(());
     }
     let (min, max) = range.into_inner();
-    Err(ConnectError::InvalidOption {
-        option,
-        value,
-        min,
-        max,
-    })
+    Err(new_connect_error::invalid_option(option, value, min, max))
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use std::{fmt, iter};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use crossbeam::utils::CachePadded;
+use crossbeam_utils::CachePadded;
 use parking_lot::Mutex;
 use ratelimit_core::api::{Check, to_target};
 use ratelimit_core::decision::Decision;

@@ -128,7 +128,7 @@ impl Default for CallOptions {
 
 #[cfg(test)]
 mod tests {
-    use ratelimit_core::api::ConnectError;
+    use ratelimit_core::api::new_connect_error;
     use ratelimit_core::protocol::error::WireError;
 
     use super::*;
@@ -151,10 +151,10 @@ mod tests {
                 assert!(decision.is_none_or(|decision| decision.is_degraded()));
             }
             let invalid = Error::Refused(WireError::InlineLimitsDisabled);
-            let expired = ConnectError::CertificateExpired {
-                address: ([127, 0, 0, 1], 7400).into(),
-                reason: String::new(),
-            };
+            let expired = new_connect_error::certificate_expired(
+                ([127, 0, 0, 1], 7400).into(),
+                String::new(),
+            );
             let expired = Error::Unreachable(expired.into());
             for error in [
                 invalid,

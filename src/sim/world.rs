@@ -692,7 +692,7 @@ pub(crate) fn issue(
     let hosts = [ip(id).to_string()];
     machine::enter(issuer, || {
         let issued = authority.issue(role, &format!("machine-{id}"), &hosts)?;
-        Credentials::issued(authority, &issued)
+        authority.credentials(&issued)
     })
     .expect("the names are valid")
 }

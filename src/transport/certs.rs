@@ -23,12 +23,13 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ratelimit_core::api::CertError;
+use ratelimit_core::api::{CertError, new_cert_error};
 use ratelimit_core::types::Role;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
+use ring::digest::{SHA256, digest};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::extensions::GeneralName;
@@ -38,6 +39,7 @@ use super::files::{self, CA_CERT, CA_KEY};
 use super::subject::{common_name, is_valid_name, role_of};
 use crate::error::{generate_error, unusable};
 use crate::revoke;
+use crate::tls::Credentials;
 
 /// A CA is valid for ten years, since replacing it means updating every machine.
 pub const CA_VALIDITY: Duration = Duration::from_secs(3652 * 86_400);
@@ -55,6 +57,9 @@ const BACKDATE: Duration = Duration::from_secs(3600);
 /// 2026-01-01 as Unix time. A clock that shows an earlier date has not been set, and a certificate
 /// issued by it could be expired from the start.
 const MIN_PLAUSIBLE_TIME: Duration = Duration::from_secs(1_767_225_600);
+
+/// The subdirectory with a copy of each certificate that a CA has issued.
+const ISSUED: &str = "issued";
 
 /// Every certificate includes these names, so that it works on loopback.
 const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
@@ -148,7 +153,7 @@ impl CertificateAuthority {
             .map_err(|error| save_error(dir, error))?;
         let key = self.issuer.key();
         let pem = revoke::extend_list(dir, cert_files, &self.cert, key, CA_VALIDITY)?;
-        let name = files::revocation_list(key.public_key_raw());
+        let name = revocation_list_file(key.public_key_raw());
         let file = PemFile::public(&name, &pem);
         save_all(dir, &[file], IfExists::Replace)
     }
@@ -202,12 +207,29 @@ impl CertificateAuthority {
     pub fn issue(&self, role: Role, name: &str, hosts: &[String]) -> Result<IssuedCert, CertError> {
         if !is_valid_name(name) {
             let name = name.to_owned();
-            return Err(CertError::InvalidName { name });
+            return Err(new_cert_error::invalid_name(name));
         }
         if let Some(host) = hosts.iter().find(|host| !is_valid_host(host)) {
-            return Err(CertError::InvalidHostName { name: host.clone() });
+            return Err(new_cert_error::invalid_host_name(host.clone()));
         }
         self.issue_at(unix_now()?, role, name, hosts)
+    }
+
+    /// Creates credentials that trust this CA, from a certificate in memory.
+    ///
+    /// # Errors
+    /// Fails if this CA has not signed `issued`.
+    pub fn credentials(&self, issued: &IssuedCert) -> Result<Credentials, CertError> {
+        let anonymous = self.anonymous_credentials()?;
+        anonymous.with_identity(issued.role(), issued.cert_pem(), issued.key_pem())
+    }
+
+    /// Creates credentials that trust this CA and have no certificate of their own.
+    ///
+    /// # Errors
+    /// Fails if the CA's certificate is invalid.
+    pub fn anonymous_credentials(&self) -> Result<Credentials, CertError> {
+        Credentials::from_ca_pem(self.cert_pem())
     }
 
     /// Like [`Self::issue`], but as of `unix_time` and without validating the name and hosts.
@@ -303,7 +325,7 @@ impl IssuedCert {
 pub fn keep_copy(cert: &IssuedCert, dir: &Path) -> Result<PathBuf, CertError> {
     let name = name_of_copy(cert.cert_pem.as_bytes())
         .ok_or_else(|| unusable(files::cert_file(cert.role), "certificate", "it has no name"))?;
-    let dir = dir.join(files::ISSUED);
+    let dir = dir.join(ISSUED);
     let file = PemFile::public(&name, &cert.cert_pem);
     save_all(&dir, &[file], IfExists::Replace)?;
     Ok(dir.join(name))
@@ -312,7 +334,7 @@ pub fn keep_copy(cert: &IssuedCert, dir: &Path) -> Result<PathBuf, CertError> {
 /// Returns the [copy](keep_copy) in `ca_dir` of the certificate for `role` in `dir`, if both exist.
 pub fn find_copy(dir: &Path, role: Role, ca_dir: &Path) -> Option<PathBuf> {
     let pem = fs::read(dir.join(files::cert_file(role))).ok()?;
-    let path = ca_dir.join(files::ISSUED).join(name_of_copy(&pem)?);
+    let path = ca_dir.join(ISSUED).join(name_of_copy(&pem)?);
     path.exists().then_some(path)
 }
 
@@ -324,7 +346,7 @@ fn name_of_copy(pem: &[u8]) -> Option<String> {
     let is_unsafe = |c: char| !c.is_alphanumeric() && !"-.@".contains(c);
     let holder = common_name(&der)?.replace(is_unsafe, "_");
     let last_day = cert.validity().not_after.to_datetime().date();
-    let id = files::short_id(&der);
+    let id = short_id(&der);
     Some(format!("{role}-{holder}-until-{last_day}-{id}.pem"))
 }
 
@@ -377,7 +399,7 @@ fn find_ca_cert(
         }
         return Ok(der);
     }
-    Err(CertError::KeyMismatch { file })
+    Err(new_cert_error::key_mismatch(file))
 }
 
 /// Whether `host` is an IP address, a DNS name, or a wildcard such as `*.example.org`.
@@ -409,6 +431,18 @@ fn set_validity(params: &mut CertificateParams, unix_time: Duration, validity: D
     let issued_at = date_time_ymd(1970, 1, 1) + unix_time;
     params.not_before = issued_at - BACKDATE;
     params.not_after = issued_at + validity;
+}
+
+/// The file with the revocation list of the CA that has `public_key`. Each CA has its own, so that
+/// copying one CA's list to a node cannot replace that of another.
+fn revocation_list_file(public_key: &[u8]) -> String {
+    format!("crl-{}.pem", short_id(public_key))
+}
+
+/// Returns 12 hex digits that tell the files of different keys or certificates apart.
+fn short_id(contents: &[u8]) -> String {
+    let hash = digest(&SHA256, contents);
+    hex::encode(&hash.as_ref()[..6])
 }
 
 fn unix_now() -> Result<Duration, CertError> {
@@ -457,13 +491,11 @@ fn save_all(
     if if_exists == IfExists::Refuse
         && let Some(path) = paths.iter().find(|path| path.exists())
     {
-        return Err(CertError::Exists { path: path.clone() });
+        return Err(new_cert_error::exists(path.clone()));
     }
 
-    atomic_file::create_private_dir(dir).map_err(|source| CertError::Write {
-        path: dir.to_owned(),
-        source,
-    })?;
+    atomic_file::create_private_dir(dir)
+        .map_err(|source| new_cert_error::write(dir.to_owned(), source))?;
 
     // All are written before any is replaced, so that a full disk or a missing permission cannot
     // leave a new key beside the old certificate.
@@ -481,8 +513,8 @@ fn save_all(
 fn save_error(path: &Path, source: io::Error) -> CertError {
     let path = path.to_owned();
     match source.kind() {
-        io::ErrorKind::AlreadyExists => CertError::Exists { path },
-        _ => CertError::Write { path, source },
+        io::ErrorKind::AlreadyExists => new_cert_error::exists(path),
+        _ => new_cert_error::write(path, source),
     }
 }
 
@@ -494,7 +526,6 @@ mod tests {
     use x509_parser::pem::parse_x509_pem;
 
     use super::*;
-    use crate::tls::Credentials;
 
     #[test]
     fn no_certificate_is_issued_before_the_clock_is_set() {

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 
 use quinn::ConnectionError;
-use ratelimit_core::api::CertError;
+use ratelimit_core::api::{CertError, new_cert_error};
 
 /// Why an endpoint cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -70,13 +70,10 @@ pub(crate) fn tls_error(error: impl std::error::Error + Send + Sync + 'static) -
 }
 
 pub(crate) fn unusable(file: impl Display, what: &'static str, reason: impl Display) -> CertError {
-    CertError::Unusable {
-        file: file.to_string(),
-        what,
-        reason: reason.to_string(),
-    }
+    new_cert_error::unusable(file.to_string(), what, reason.to_string())
 }
 
+#[cfg(feature = "issuing")]
 pub(crate) fn generate_error(error: rcgen::Error) -> CertError {
     CertError::Generate(Box::new(error))
 }

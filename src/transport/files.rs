@@ -4,9 +4,8 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
-use ratelimit_core::api::CertError;
+use ratelimit_core::api::{CertError, new_cert_error};
 use ratelimit_core::types::Role;
-use ring::digest::{SHA256, digest};
 
 use crate::secret_file;
 
@@ -15,21 +14,9 @@ pub(super) const CA_CERT: &str = "ca.pem";
 /// Anyone with this file can join the cluster, so it should not be stored on the nodes.
 pub(super) const CA_KEY: &str = "ca.key";
 
-/// The subdirectory with a copy of each certificate that a CA has issued.
-pub(super) const ISSUED: &str = "issued";
-
-/// The file with the revocation list of the CA that has `public_key`. Each CA has its own, so that
-/// copying one CA's list to a node cannot replace that of another.
-pub(super) fn revocation_list(public_key: &[u8]) -> String {
-    format!("crl-{}.pem", short_id(public_key))
-}
-
 /// The paths of the files `crl*.pem` in `dir`, sorted.
 pub(super) fn revocation_lists(dir: &Path) -> Result<Vec<PathBuf>, CertError> {
-    let unreadable = |source| CertError::Read {
-        path: dir.to_owned(),
-        source,
-    };
+    let unreadable = |source| new_cert_error::read(dir.to_owned(), source);
     let mut paths = Vec::new();
     // An empty path stands for the current directory.
     for entry in dir.join(".").read_dir().map_err(unreadable)? {
@@ -49,12 +36,6 @@ pub(super) fn cert_file(role: Role) -> String {
 
 pub(super) fn key_file(role: Role) -> String {
     format!("{role}.key")
-}
-
-/// Returns 12 hex digits that tell the files of different keys or certificates apart.
-pub(super) fn short_id(contents: &[u8]) -> String {
-    let hash = digest(&SHA256, contents);
-    hex::encode(&hash.as_ref()[..6])
 }
 
 /// The `ratelimitctl certs` subcommand that creates a role's files.
@@ -83,7 +64,7 @@ pub(super) fn read(path: &Path, command: &'static str) -> Result<Vec<u8>, CertEr
             let path = path.to_owned();
             match source.kind() {
                 io::ErrorKind::NotFound => missing(path, command),
-                _ => CertError::Read { path, source },
+                _ => new_cert_error::read(path, source),
             }
         })?;
     Ok(bytes)
@@ -95,20 +76,20 @@ fn missing(path: PathBuf, command: &'static str) -> CertError {
     if path.ends_with(CA_KEY) {
         let advice = "run this on the machine that has the CA's key, and pass the key's directory \
                       with --ca";
-        return CertError::AuthorityElsewhere { path, advice };
+        return new_cert_error::authority_elsewhere(path, advice);
     }
 
     if path.ends_with(CA_CERT) {
         // The user may have passed a data directory.
         let dir = path.with_file_name("certs");
         if dir.join(CA_CERT).exists() {
-            return CertError::InSubdirectory { path, dir };
+            return new_cert_error::in_subdirectory(path, dir);
         }
         let has_certificate = |role| path.with_file_name(cert_file(role)).exists();
         if Role::ALL.into_iter().any(has_certificate) {
             let advice = "copy it from the CA that has issued the certificates beside it";
-            return CertError::AuthorityElsewhere { path, advice };
+            return new_cert_error::authority_elsewhere(path, advice);
         }
     }
-    CertError::Missing { path, command }
+    new_cert_error::missing(path, command)
 }

@@ -5,7 +5,7 @@
 //! twice and a replayed refund would over-admit.
 //!
 //! The client and the nodes both use this crate. Applications get the little that they need,
-//! [`tls::Credentials`] and [`certs::CertificateAuthority`], from `ratelimit-client`.
+//! [`tls::Credentials`], from `ratelimit-client`.
 
 #![allow(
     missing_docs,
@@ -14,7 +14,9 @@
     reason = "internal to the workspace, except for the modules that turn these lints on again"
 )]
 
+#[cfg(feature = "issuing")]
 pub mod atomic_file;
+#[cfg(feature = "issuing")]
 #[warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]
 pub mod certs;
 mod close;
@@ -22,6 +24,7 @@ pub mod endpoint;
 mod error;
 mod files;
 mod ping;
+#[cfg(feature = "issuing")]
 mod revoke;
 pub mod secret_file;
 mod subject;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ratelimit_core::api::CertError;
+use ratelimit_core::api::{CertError, new_cert_error};
 use rcgen::{
     CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType, DnValue, Issuer,
     KeyIdMethod, KeyPair, RevokedCertParams,
@@ -78,7 +78,7 @@ fn serial_of(file: &Path, ca: &X509Certificate<'_>) -> Result<Vec<u8>, CertError
     let path = file.to_owned();
     let pem = match std::fs::read(file) {
         Ok(pem) => pem,
-        Err(source) => return Err(CertError::Read { path, source }),
+        Err(source) => return Err(new_cert_error::read(path, source)),
     };
     if let Ok(der) = CertificateDer::from_pem_slice(&pem)
         && let Ok((_, cert)) = parse_x509_certificate(&der)
@@ -87,7 +87,7 @@ fn serial_of(file: &Path, ca: &X509Certificate<'_>) -> Result<Vec<u8>, CertError
     {
         return Ok(cert.raw_serial().to_vec());
     }
-    Err(CertError::NotIssuedByAuthority { path })
+    Err(new_cert_error::not_issued_by_authority(path))
 }
 
 fn key_identifier_of(ca: &X509Certificate<'_>) -> KeyIdMethod {

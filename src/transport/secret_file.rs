@@ -2,14 +2,11 @@
 //! contains the cluster secret.
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-
-const READABLE_BY_OTHERS: u32 = 0o004;
 
 /// Opens a file for reading, and warns if its mode lets everybody read it.
 ///
@@ -20,7 +17,7 @@ pub fn open(path: &Path) -> io::Result<File> {
 
     let file = File::open(path)?;
     let metadata = file.metadata()?;
-    let is_exposed = metadata.is_file() && metadata.mode() & READABLE_BY_OTHERS != 0;
+    let is_exposed = metadata.is_file() && is_readable_by_others(&metadata);
     if is_exposed && REPORTED.lock().insert(path.to_owned()) {
         tracing::warn!(
             "{} holds a secret, but everybody can read it; make sure that it belongs to this \
@@ -29,4 +26,18 @@ pub fn open(path: &Path) -> io::Result<File> {
         );
     }
     Ok(file)
+}
+
+#[cfg(unix)]
+fn is_readable_by_others(metadata: &Metadata) -> bool {
+    use std::os::unix::fs::MetadataExt as _;
+
+    const READABLE_BY_OTHERS: u32 = 0o004;
+    metadata.mode() & READABLE_BY_OTHERS != 0
+}
+
+/// Windows has access control lists instead of modes, and they are not checked.
+#[cfg(not(unix))]
+fn is_readable_by_others(_metadata: &Metadata) -> bool {
+    false
 }

@@ -5,8 +5,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
-use distributed_rate_limiter::admin::{CertificateAuthority, IfExists};
 use distributed_rate_limiter::{Credentials, Role};
+use ratelimit_transport::atomic_file::IfExists;
+use ratelimit_transport::certs::CertificateAuthority;
 use ratelimit_transport::tls::expiries_of;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use distributed_rate_limiter::Role;
-use distributed_rate_limiter::admin::CertificateAuthority;
+use ratelimit_transport::certs::CertificateAuthority;
 use ratelimit_transport::certs::IssuedCert;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};

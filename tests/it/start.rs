@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use distributed_rate_limiter::{Credentials, Role};
+use ratelimit_transport::tls::is_valid_for;
 use tempfile::TempDir;
 
 use crate::cli::ctl;
@@ -245,7 +246,7 @@ fn settings_take_precedence_over_the_generated_files() {
     assert!(!dir.join("data/limits.toml").exists());
     assert!(!dir.join("data/admin.token").exists());
     let credentials = Credentials::load(dir.join("data/certs"), Role::Node).unwrap();
-    assert!(credentials.is_valid_for("limits.example"));
+    assert!(is_valid_for(&credentials, "limits.example"));
 }
 
 #[test]

@@ -28,5 +28,3 @@ pub use ratelimit_core::protocol::replicas::{
 };
 pub use ratelimit_core::protocol::vitals::{Bottleneck, LinkLoss, NodeVitals};
 pub use ratelimit_core::types::ClusterVersion;
-pub use ratelimit_transport::atomic_file::IfExists;
-pub use ratelimit_transport::certs::{CertificateAuthority, IssuedCert};

@@ -12,7 +12,7 @@ use quinn::{
     TransportErrorCode,
 };
 use rand::seq::SliceRandom;
-use ratelimit_core::api::ConnectError;
+use ratelimit_core::api::{ConnectError, new_connect_error};
 use ratelimit_core::protocol::error::{WireError, overloaded};
 use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::frame::FrameBuffer;
@@ -76,9 +76,7 @@ impl From<&String> for Endpoint {
 impl Endpoint {
     /// Splits the endpoint into host and port.
     pub(crate) fn parse(&self) -> Result<(&str, u16), ConnectError> {
-        parse_host_port(&self.0).ok_or_else(|| ConnectError::InvalidEndpoint {
-            endpoint: self.0.clone(),
-        })
+        parse_host_port(&self.0).ok_or_else(|| new_connect_error::invalid_endpoint(self.0.clone()))
     }
 
     async fn resolve(self) -> Result<Vec<ResolvedAddress>, ConnectError> {
@@ -87,10 +85,7 @@ impl Endpoint {
         let addresses = lookup
             .await
             .unwrap_or_else(|elapsed| Err(elapsed.into()))
-            .map_err(|source| ConnectError::Resolve {
-                endpoint: self.0.clone(),
-                source,
-            })?;
+            .map_err(|source| new_connect_error::resolve(self.0.clone(), source))?;
         let resolved = addresses.map(|address| ResolvedAddress {
             address,
             host: host.into(),
@@ -345,9 +340,7 @@ impl Dialer {
         })?;
         let connecting = socket
             .connect_with(self.config.clone(), address, host)
-            .map_err(|error| ConnectError::InvalidEndpoint {
-                endpoint: format!("{host} ({error})"),
-            })?;
+            .map_err(|error| new_connect_error::invalid_endpoint(format!("{host} ({error})")))?;
         let handshake = async {
             let quic = connecting.await.map_err(|error| classify(address, error))?;
             self.exchange_hello(quic, address).await
@@ -380,17 +373,13 @@ impl Dialer {
                 // A reset stream may be the first sign of a close that gives a reason.
                 (StreamError::Read(ReadError::ConnectionLost(reason)), _)
                 | (StreamError::Read(_), Some(reason)) => classify(address, reason),
-                _ => ConnectError::InvalidResponse { address },
+                _ => new_connect_error::invalid_response(address),
             })?;
 
-        let version_mismatch = |node| ConnectError::VersionMismatch {
-            address,
-            node,
-            client: VERSIONS,
-        };
+        let version_mismatch = |node| new_connect_error::version_mismatch(address, node, VERSIONS);
         let welcome = response.map_err(|error| match error {
             WireError::VersionMismatch { oldest, newest, .. } => version_mismatch((oldest, newest)),
-            source => ConnectError::Refused { address, source },
+            source => new_connect_error::refused(address, source),
         })?;
 
         if !(VERSIONS.0..=VERSIONS.1).contains(&welcome.version) {
@@ -400,7 +389,7 @@ impl Dialer {
         let node = NodeId(welcome.node);
         if self.expected_node.is_some_and(|expected| expected != node) {
             quic.close(CloseCode::Done.number(), b"");
-            return Err(ConnectError::WrongNode { address });
+            return Err(new_connect_error::wrong_node(address));
         }
         Ok(EstablishedSession {
             connection: NodeConnection {
@@ -420,7 +409,7 @@ impl Dialer {
 
 /// Translates a QUIC or TLS error during the handshake into one that says what to fix.
 fn classify(address: SocketAddr, error: ConnectionError) -> ConnectError {
-    let refused = |source| ConnectError::Refused { address, source };
+    let refused = |source| new_connect_error::refused(address, source);
     let node_full = overloaded(NODE_FULL_RETRY_MS);
     let close_code = match &error {
         ConnectionError::ApplicationClosed(close) => CloseCode::from_number(close.error_code),
@@ -428,27 +417,24 @@ fn classify(address: SocketAddr, error: ConnectionError) -> ConnectError {
     };
 
     match (&error, tls_alert(&error), close_code) {
-        (ConnectionError::TimedOut, ..) => ConnectError::Timeout {
-            address,
-            after: HANDSHAKE_TIMEOUT,
-        },
+        (ConnectionError::TimedOut, ..) => new_connect_error::timeout(address, HANDSHAKE_TIMEOUT),
         (ConnectionError::VersionMismatch, ..) | (_, Some(ALERT_UNKNOWN_PROTOCOL), _) => {
-            ConnectError::WrongProtocol { address }
+            new_connect_error::wrong_protocol(address)
         }
         // An alert raised on this side concerns the node's certificate.
         (ConnectionError::TransportError(local), Some(alert), _) => {
             let reason = local.reason.clone();
             match alert {
-                ALERT_CERT_EXPIRED => ConnectError::NodeExpired { address, reason },
-                _ => ConnectError::NodeNotTrusted { address, reason },
+                ALERT_CERT_EXPIRED => new_connect_error::node_expired(address, reason),
+                _ => new_connect_error::node_not_trusted(address, reason),
             }
         }
         // An alert sent by the node concerns the client's certificate.
         (ConnectionError::ConnectionClosed(close), Some(alert), _) => {
             let reason = String::from_utf8_lossy(&close.reason).into_owned();
             match alert {
-                ALERT_CERT_EXPIRED => ConnectError::CertificateExpired { address, reason },
-                _ => ConnectError::CertificateRefused { address, reason },
+                ALERT_CERT_EXPIRED => new_connect_error::certificate_expired(address, reason),
+                _ => new_connect_error::certificate_refused(address, reason),
             }
         }
         (ConnectionError::ConnectionClosed(close), ..)
@@ -459,15 +445,9 @@ fn classify(address: SocketAddr, error: ConnectionError) -> ConnectError {
         (.., Some(CloseCode::Full)) => refused(node_full),
         (.., Some(CloseCode::ShuttingDown)) => refused(WireError::Unavailable),
         (.., Some(code @ (CloseCode::RoleRefused | CloseCode::CertificateRevoked))) => {
-            ConnectError::CertificateRefused {
-                address,
-                reason: code.to_string(),
-            }
+            new_connect_error::certificate_refused(address, code.to_string())
         }
-        _ => ConnectError::Transport {
-            address,
-            source: error.into(),
-        },
+        _ => new_connect_error::transport(address, error.into()),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam::atomic::AtomicCell;
+use crossbeam_utils::atomic::AtomicCell;
 use parking_lot::Mutex;
 use ratelimit_core::api::{ConnectError, Stopwatch};
 use ratelimit_core::protocol::error::WireError;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use crossbeam::atomic::AtomicCell;
+use crossbeam_utils::atomic::AtomicCell;
 use parking_lot::Mutex;
 use ratelimit_core::api::{ConnectError, Error, Stopwatch};
 use ratelimit_core::protocol::client::{

@@ -11,7 +11,7 @@ use ratelimit_core::types::{NodeId, Role, Source};
 use ratelimit_transport::CloseCode;
 use ratelimit_transport::certs::CertificateAuthority;
 use ratelimit_transport::endpoint::{UdpOptions, client_config};
-use ratelimit_transport::tls::{ClientAuth, Credentials, revocations_of};
+use ratelimit_transport::tls::{ClientAuth, revocations_of};
 
 use super::clusters::TwoNodes;
 use super::fake_node::{FakeNode, NodeStream, credentials, granted, routes, welcome};
@@ -124,7 +124,7 @@ async fn an_untrusted_node_and_a_refused_client_certificate_give_distinct_errors
         matches!(error, ConnectError::NodeNotTrusted { .. }),
         "{error:?}"
     );
-    let anonymous = Credentials::anonymous(&node.authority).unwrap();
+    let anonymous = node.authority.anonymous_credentials().unwrap();
     let error = connect(&node, node.client().tls(anonymous)).await;
     assert!(
         matches!(error, ConnectError::CertificateRefused { .. }),
@@ -135,7 +135,7 @@ async fn an_untrusted_node_and_a_refused_client_certificate_give_distinct_errors
 #[tokio::test]
 async fn a_client_without_a_certificate_connects_if_the_node_allows_it() {
     let node = FakeNode::with_client_auth(ClientAuth::Optional);
-    let anonymous = Credentials::anonymous(&node.authority).unwrap();
+    let anonymous = node.authority.anonymous_credentials().unwrap();
     let (client, _stream) = node.connected(node.client().tls(anonymous)).await;
     assert!(client.is_connected());
 }
@@ -159,7 +159,7 @@ async fn missing_or_invalid_endpoints_and_missing_credentials_are_rejected() {
         .tls(tls);
     assert!(matches!(
         error.connect().await.unwrap_err(),
-        ConnectError::InvalidEndpoint { endpoint } if endpoint == "host"
+        ConnectError::InvalidEndpoint { endpoint, .. } if endpoint == "host"
     ));
 }
 

@@ -339,7 +339,7 @@ impl Frame {
 
 pub(super) fn credentials(authority: &CertificateAuthority, role: Role) -> Credentials {
     let issued = authority.issue(role, "someone", &[]).unwrap();
-    Credentials::issued(authority, &issued).unwrap()
+    authority.credentials(&issued).unwrap()
 }
 
 pub(super) fn welcome() -> Welcome {

@@ -18,6 +18,7 @@ pub enum CertError {
     #[error(
         "{path} does not exist; create it with `ratelimitctl certs {command}`, or use another directory"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Missing {
         /// The missing file.
         path: PathBuf,
@@ -27,6 +28,7 @@ pub enum CertError {
     /// A directory has certificates, but lacks a file of their CA. A new CA would not help, because
     /// nobody trusts it.
     #[error("{path} does not exist; {advice}")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     AuthorityElsewhere {
         /// The missing `ca.pem` or `ca.key`.
         path: PathBuf,
@@ -36,6 +38,7 @@ pub enum CertError {
     /// A file does not exist in the given directory, but does in its `certs` subdirectory. The
     /// caller has probably passed a node's data directory.
     #[error("{path} does not exist; use the directory {dir} instead, which has one")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     InSubdirectory {
         /// The missing file.
         path: PathBuf,
@@ -44,12 +47,14 @@ pub enum CertError {
     },
     /// A file already exists, and replacing it was not requested.
     #[error("{path} already exists; remove it or overwrite it")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Exists {
         /// The existing file.
         path: PathBuf,
     },
     /// A file cannot be read.
     #[error("cannot read {path}; check that it belongs to this program's user")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Read {
         /// The file.
         path: PathBuf,
@@ -58,6 +63,7 @@ pub enum CertError {
     },
     /// A file or directory cannot be written.
     #[error("cannot write {path}; check the directory's owner and free space")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Write {
         /// The file or directory.
         path: PathBuf,
@@ -66,6 +72,7 @@ pub enum CertError {
     },
     /// A file's contents are invalid.
     #[error("{file} contains no valid {what} ({reason}); recreate it with `ratelimitctl certs`")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Unusable {
         /// The file's path, or its conventional name for a certificate that exists only in memory.
         file: String,
@@ -76,12 +83,14 @@ pub enum CertError {
     },
     /// A certificate has expired.
     #[error("{file} has expired; issue a new one with `ratelimitctl certs`")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Expired {
         /// The certificate's file.
         file: String,
     },
     /// A certificate's validity period has not begun.
     #[error("{file} is not valid yet; check this machine's clock")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     NotYetValid {
         /// The certificate's file.
         file: String,
@@ -91,12 +100,14 @@ pub enum CertError {
     ClockNotSet,
     /// A certificate was not signed by the CA in `ca.pem`.
     #[error("{file} was not signed by the ca.pem in its directory; issue it again with that CA")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     UnknownIssuer {
         /// The certificate's file.
         file: String,
     },
     /// A certificate does not match its private key.
     #[error("{file} does not match its private key; restore or reissue both")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     KeyMismatch {
         /// The certificate's file.
         file: String,
@@ -105,6 +116,7 @@ pub enum CertError {
     #[error(
         "{file} does not have the role `{needed}`; issue one with `ratelimitctl certs {needed}`"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     WrongRole {
         /// The certificate's file.
         file: String,
@@ -113,6 +125,7 @@ pub enum CertError {
     },
     /// A reloaded certificate has a different name than the one in use.
     #[error("{file} has the name `{found}`; issue one with the name `{name}`, as before")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     NameChanged {
         /// The certificate's file.
         file: String,
@@ -123,12 +136,14 @@ pub enum CertError {
     },
     /// On reload, `ca.pem` differs from the one in use.
     #[error("{file} has changed since start-up; restore the old one, or restart to trust it")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     AuthorityChanged {
         /// The path of `ca.pem`.
         file: String,
     },
     /// The revocation list cannot be parsed.
     #[error("{path} is not a valid revocation list ({reason}); replace it with an intact copy")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     InvalidRevocationList {
         /// The list's file.
         path: PathBuf,
@@ -140,6 +155,7 @@ pub enum CertError {
         "{path} revokes the certificate that is in use here; renew that certificate everywhere it \
          is used, with the list moved aside, and then load the list again"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     OwnCertificateRevoked {
         /// The list's file.
         path: PathBuf,
@@ -148,6 +164,7 @@ pub enum CertError {
     #[error(
         "{path} is not a node, client or admin certificate of this CA; use the CA that issued it"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     NotIssuedByAuthority {
         /// The certificate's file.
         path: PathBuf,
@@ -157,12 +174,14 @@ pub enum CertError {
         "`{name}` cannot be the name in a certificate; use at most {MAX_NAME_BYTES} bytes, without \
          control characters"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     InvalidName {
         /// The rejected name.
         name: String,
     },
     /// A host name for a new certificate is invalid.
     #[error("`{name}` cannot be a host name in a certificate; use a DNS name or an IP address")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     InvalidHostName {
         /// The rejected host name.
         name: String,

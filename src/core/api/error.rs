@@ -320,6 +320,7 @@ pub enum ConnectError {
     NoTls,
     /// A builder option is out of range.
     #[error("invalid client option: {option} must be between {min} and {max}, but is {value}")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     InvalidOption {
         /// The name of the builder method.
         option: &'static str,
@@ -332,12 +333,14 @@ pub enum ConnectError {
     },
     /// An endpoint is not of the form `host:port`.
     #[error("invalid address `{endpoint}`; expected host:port, such as limits.example:7400")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     InvalidEndpoint {
         /// The endpoint as configured.
         endpoint: String,
     },
     /// An endpoint's host name could not be resolved.
     #[error("cannot resolve `{endpoint}`")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Resolve {
         /// The endpoint as configured.
         endpoint: String,
@@ -357,6 +360,7 @@ pub enum ConnectError {
         HumanDuration(*after),
         timeout_advice(*address)
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Timeout {
         /// The node's address.
         address: SocketAddr,
@@ -371,6 +375,7 @@ pub enum ConnectError {
         "the node at {address} is not trusted ({reason}); check that the CA certificate belongs \
          to its cluster and that the node's certificate covers the host name"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     NodeNotTrusted {
         /// The node's address.
         address: SocketAddr,
@@ -379,6 +384,7 @@ pub enum ConnectError {
     },
     /// The node's certificate is expired or not yet valid according to the local clock.
     #[error("the certificate of the node at {address} is invalid ({reason}); {CERT_EXPIRED_HINT}")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     NodeExpired {
         /// The node's address.
         address: SocketAddr,
@@ -390,6 +396,7 @@ pub enum ConnectError {
         "the node at {address} refused this client's certificate ({reason}); use one with the \
          required role, issued by the cluster's CA with `ratelimitctl certs`"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     CertificateRefused {
         /// The node's address.
         address: SocketAddr,
@@ -400,6 +407,7 @@ pub enum ConnectError {
     #[error(
         "the node at {address} refused this client's certificate ({reason}); {CERT_EXPIRED_HINT}"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     CertificateExpired {
         /// The node's address.
         address: SocketAddr,
@@ -411,6 +419,7 @@ pub enum ConnectError {
         "the server at {address} does not speak this client's protocol; check that the port is \
          that of a node's `listen` address, and use a client of the node's release"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     WrongProtocol {
         /// The server's address.
         address: SocketAddr,
@@ -420,6 +429,7 @@ pub enum ConnectError {
         "the node at {address} speaks protocol versions {} to {}, this client {} to {}; upgrade \
          the older side", node.0, node.1, client.0, client.1
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     VersionMismatch {
         /// The node's address.
         address: SocketAddr,
@@ -430,6 +440,7 @@ pub enum ConnectError {
     },
     /// The node refused the connection, for example because it is full or shutting down.
     #[error("the node at {address} refused the connection")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Refused {
         /// The node's address.
         address: SocketAddr,
@@ -442,6 +453,7 @@ pub enum ConnectError {
         "a different node now responds at {address}; if this lasts, check DNS and the addresses \
          that the nodes advertise"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     WrongNode {
         /// The address at which the other node has responded.
         address: SocketAddr,
@@ -451,12 +463,14 @@ pub enum ConnectError {
         "invalid handshake response from {address}; check that it runs a compatible version of \
          ratelimitd"
     )]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     InvalidResponse {
         /// The node's address.
         address: SocketAddr,
     },
     /// The connection failed during the handshake for another reason.
     #[error("the connection to {address} failed during the handshake")]
+    #[cfg_attr(not(feature = "internals"), non_exhaustive)]
     Transport {
         /// The node's address.
         address: SocketAddr,

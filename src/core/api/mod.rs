@@ -17,6 +17,7 @@ mod cert_error;
 mod charge;
 #[expect(clippy::missing_errors_doc, reason = "documented on `Client`")]
 mod check;
+mod constructors;
 mod error;
 #[expect(missing_docs, clippy::missing_errors_doc, reason = "internal")]
 mod handle;
@@ -63,6 +64,7 @@ pub use call_outcome::{Operation, Outcome, OutcomeResult};
 pub use cert_error::{CERT_EXPIRED_HINT, CertError};
 pub use charge::{Charge, ChargeError, charge_each};
 pub use check::{Check, to_request, to_target};
+pub use constructors::{new_cert_error, new_connect_error};
 pub use error::{ConnectError, Error, timed_out};
 pub use hints::DenialHints;
 pub use key::{Key, KeyTarget};

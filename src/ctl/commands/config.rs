@@ -11,7 +11,7 @@ use ratelimit_core::api::CertError;
 use ratelimit_core::types::Role;
 use ratelimit_engine::recovery::verify::is_initialized;
 use ratelimit_server::node::check_frontend_files;
-use ratelimit_transport::tls::Credentials;
+use ratelimit_transport::tls::{Credentials, load_allow_expired};
 use serde::Serialize;
 
 use crate::error::{CliError, Exit};
@@ -121,7 +121,7 @@ fn credential_problems(config: &NodeConfig) -> Vec<(Severity, anyhow::Error)> {
         // A node starts with an expired certificate, provided that nothing else is wrong with it.
         if matches!(error, CertError::Expired { .. }) {
             problems.push((Severity::Warning, error.into()));
-            if let Err(error) = Credentials::load_allow_expired(&dir, Role::Node) {
+            if let Err(error) = load_allow_expired(&dir, Role::Node) {
                 problems.push((Severity::Error, error.into()));
             }
         } else {

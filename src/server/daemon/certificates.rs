@@ -14,7 +14,7 @@ use ratelimit_engine::recovery::verify::is_initialized;
 use ratelimit_engine::storage::data_dir::PARTIAL_FILE_PREFIX;
 use ratelimit_transport::atomic_file::IfExists;
 use ratelimit_transport::certs::{CertificateAuthority, keep_copy};
-use ratelimit_transport::tls::Credentials;
+use ratelimit_transport::tls::{Credentials, load_allow_expired};
 
 use crate::cli::data_dir_owner;
 
@@ -117,7 +117,7 @@ pub(crate) fn load_or_generate(config: &NodeConfig) -> anyhow::Result<Credential
             tracing::error!(
                 "{error}, and send SIGHUP; until then other nodes and QUIC clients reject this node"
             );
-            Credentials::load_allow_expired(&dir, Role::Node)
+            load_allow_expired(&dir, Role::Node)
         }
         loaded => loaded,
     };

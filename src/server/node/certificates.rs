@@ -12,7 +12,8 @@ use ratelimit_engine::storage::store::{Store, StoreError};
 use ratelimit_transport::endpoint::ServerEndpointConfig;
 use ratelimit_transport::tls::web::{WebTls, WebTlsFiles};
 use ratelimit_transport::tls::{
-    CertExpiry, Credentials, Revocations, expiries_of, reset_secret_of, revocations_of,
+    CertExpiry, Credentials, Revocations, expiries_of, is_valid_for, reset_secret_of,
+    revocations_of,
 };
 
 use super::digest::TrackedDigest;
@@ -66,7 +67,7 @@ impl Certificates {
 
     pub(super) fn log_warnings(&self) {
         if let Some(host) = &self.advertised_host
-            && !self.node.is_valid_for(host)
+            && !is_valid_for(&self.node, host)
         {
             tracing::warn!(
                 "other machines will reject this node: its certificate is not for {host}; reissue it with \
@@ -201,7 +202,7 @@ mod tests {
     /// bytes of its reply to a short-header packet (0x40) for an unknown connection.
     async fn reset_token(authority: &CertificateAuthority, store: &dyn Store) -> Vec<u8> {
         let issued = authority.issue(Role::Node, "n", &[]).unwrap();
-        let credentials = Credentials::issued(authority, &issued).unwrap();
+        let credentials = authority.credentials(&issued).unwrap();
         let mut config =
             ServerEndpointConfig::new(&credentials, ClientAuth::Required, UdpOptions::default())
                 .unwrap();

@@ -77,9 +77,8 @@ impl Server {
         configure: impl FnOnce(&mut NodeOptions),
     ) -> Result<Self, ServerError> {
         let authority = CertificateAuthority::create("test")?;
-        let issue = |role: Role| {
-            Credentials::issued(&authority, &authority.issue(role, role.as_str(), &[])?)
-        };
+        let issue =
+            |role: Role| authority.credentials(&authority.issue(role, role.as_str(), &[])?);
         let mut options = NodeOptions::new(issue(Role::Node)?);
         options.workers = 1;
         options.follow_policies = true;
@@ -106,7 +105,7 @@ impl Server {
     /// If the certificate cannot be generated.
     pub fn credentials(&self, role: Role) -> Result<Credentials, CertError> {
         let certificate = self.authority.issue(role, role.as_str(), &[])?;
-        Credentials::issued(&self.authority, &certificate)
+        self.authority.credentials(&certificate)
     }
 
     /// The underlying node.

@@ -13,6 +13,7 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::ALPN_ADMIN;
 use ratelimit_core::protocol::listing::{ListFilter, ListRequest, OverrideFilter, UsageFilter};
 use ratelimit_core::types::{ClusterVersion, RefundTag};
+use ratelimit_transport::tls::Credentials;
 use serde::Deserialize;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -356,7 +357,7 @@ impl RealNode {
         let authority = CertificateAuthority::create("test").unwrap();
         let issued = authority.issue(Role::Node, "n", &[]).unwrap();
         let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
-        let mut options = NodeOptions::new(Credentials::issued(&authority, &issued).unwrap());
+        let mut options = NodeOptions::new(authority.credentials(&issued).unwrap());
         options.insecure = insecure;
         options.listen = any_port;
         options.http.listen = Some(any_port);
@@ -427,7 +428,7 @@ impl RealNode {
 
     fn certificate(&self, credential: Credential) -> Option<Credentials> {
         let role = match credential {
-            Credential::None => return Some(Credentials::anonymous(&self.authority).unwrap()),
+            Credential::None => return Some(self.authority.anonymous_credentials().unwrap()),
             Credential::Full(TokenRole::Client) => Role::Client,
             Credential::Full(TokenRole::Admin) => Role::Admin,
             Credential::Unknown | Credential::Full(TokenRole::Viewer) | Credential::Limited(..) => {
@@ -435,7 +436,7 @@ impl RealNode {
             }
         };
         let issued = self.authority.issue(role, "caller", &[]).unwrap();
-        Some(Credentials::issued(&self.authority, &issued).unwrap())
+        Some(self.authority.credentials(&issued).unwrap())
     }
 
     /// Opens a stream after the hello. Returns `None` if the node refuses the connection.

@@ -35,7 +35,7 @@ use ratelimit_transport::certs::CertificateAuthority;
 use ratelimit_transport::endpoint::{
     ServerEndpointConfig, UdpOptions, bind, client_config, client_endpoint,
 };
-use ratelimit_transport::tls::{ClientAuth, Credentials, RemoteIdentity};
+use ratelimit_transport::tls::{ClientAuth, RemoteIdentity};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
@@ -93,7 +93,7 @@ impl TestNode {
     fn with_endpoints(limits: ServerLimits, endpoints: usize) -> Self {
         let authority = CertificateAuthority::create("test").unwrap();
         let issued = authority.issue(Role::Node, "n", &[]).unwrap();
-        let credentials = Credentials::issued(&authority, &issued).unwrap();
+        let credentials = authority.credentials(&issued).unwrap();
         let setup =
             ServerEndpointConfig::new(&credentials, ClientAuth::Optional, UdpOptions::default())
                 .unwrap();
@@ -134,7 +134,7 @@ impl TestNode {
     fn config(&self, role: Role, alpn: &[u8]) -> quinn::ClientConfig {
         let issued = self.authority.issue(role, "c", &[]).unwrap();
         client_config(
-            &Credentials::issued(&self.authority, &issued).unwrap(),
+            &self.authority.credentials(&issued).unwrap(),
             alpn,
             UdpOptions::default(),
         )

@@ -12,7 +12,6 @@ use ratelimit_core::protocol::listing::{ListFilter, ListRequest, OverrideFilter}
 use ratelimit_core::telemetry::HistogramSnapshot;
 use ratelimit_core::types::Role;
 use ratelimit_transport::endpoint::{UdpOptions, client_config};
-use ratelimit_transport::tls::Credentials;
 
 use super::fake_backend::{Script, decision};
 use super::{TestClient, TestNode, advance_ms, check, request, single_check};
@@ -273,7 +272,7 @@ async fn client_may_not_use_the_inline_policies_of_other_frontends() {
 #[tokio::test]
 async fn overrides_setting_usage_and_resets_of_configured_policies_need_the_admin_role() {
     let node = TestNode::start(ServerLimits::default());
-    let anonymous = Credentials::anonymous(&node.authority).unwrap();
+    let anonymous = node.authority.anonymous_credentials().unwrap();
     let target = || single_check("free", "k").target;
     let commands = [
         RequestBody::SetOverride {

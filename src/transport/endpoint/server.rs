@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::crypto::rustls::QuicServerConfig;
+use quinn::crypto::{CryptoError, HmacKey};
 use quinn::{
     Connection, ConnectionId, ConnectionIdGenerator, Endpoint, EndpointConfig, ServerConfig,
 };
 use ratelimit_core::api::CertError;
-use ring::hmac::{HMAC_SHA256, Key};
+use ring::hmac::{self, HMAC_SHA256, Key};
 
 use super::config::{CONNECTION_WINDOW_BYTES, MAX_PEER_PAYLOAD_BYTES, UdpOptions, base_transport};
 use super::socket::QuicSocket;
@@ -82,7 +83,7 @@ impl ServerEndpointConfig {
     /// from the node's private key.
     pub fn set_reset_secret(&mut self, secret: &[u8]) {
         let key = Key::new(HMAC_SHA256, secret);
-        self.endpoint.reset_key(Arc::new(key));
+        self.endpoint.reset_key(Arc::new(ResetKey(key)));
     }
 
     /// Creates an endpoint on a socket from [`bind`](super::bind). Must be called within the tokio
@@ -141,6 +142,23 @@ pub async fn wait_for_silence(connection: &Connection) {
     }
 }
 
+/// The key of stateless resets. quinn accepts ring's own type only if ring is its provider.
+struct ResetKey(Key);
+
+impl HmacKey for ResetKey {
+    fn sign(&self, data: &[u8], signature_out: &mut [u8]) {
+        signature_out.copy_from_slice(hmac::sign(&self.0, data).as_ref());
+    }
+
+    fn signature_len(&self) -> usize {
+        self.0.algorithm().digest_algorithm().output_len()
+    }
+
+    fn verify(&self, data: &[u8], signature: &[u8]) -> Result<(), CryptoError> {
+        hmac::verify(&self.0, data, signature).map_err(|_| CryptoError)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use quinn::{RecvStream, SendStream};
@@ -154,7 +172,7 @@ mod tests {
     async fn connect(udp: UdpOptions) -> [Connection; 2] {
         let ca = CertificateAuthority::create("test").unwrap();
         let cert = ca.issue(Role::Node, "node-1", &[]).unwrap();
-        let credentials = Credentials::issued(&ca, &cert).unwrap();
+        let credentials = ca.credentials(&cert).unwrap();
         let server_config =
             ServerEndpointConfig::new(&credentials, ClientAuth::Required, udp).unwrap();
         let mut sockets = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap();

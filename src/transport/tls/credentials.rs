@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use ratelimit_core::api::CertError;
+use ratelimit_core::api::{CertError, new_cert_error};
 use ratelimit_core::protocol::admin::CertKind;
 use ratelimit_core::types::{MAX_NAME_BYTES, Role};
 use rustls::client::ResolvesClientCert;
@@ -19,7 +19,6 @@ use x509_parser::prelude::Validity;
 use super::crypto::provider;
 use super::expiry::{CertExpiry, validity_of};
 use super::revocation::{IfFaulty, Revocations};
-use crate::certs::{CertificateAuthority, IssuedCert};
 use crate::error::unusable;
 use crate::files;
 use crate::files::CA_CERT;
@@ -62,15 +61,6 @@ impl Credentials {
     /// certificate does not verify.
     pub fn load(dir: impl AsRef<Path>, role: Role) -> Result<Self, CertError> {
         Self::load_with(dir.as_ref(), role, IfExpired::Reject).and_then(Self::with_revocation_list)
-    }
-
-    /// Like [`load`](Self::load), but accepts an expired certificate. A node can then start and
-    /// serve HTTP, although QUIC clients and peers reject it until it reloads a new certificate.
-    ///
-    /// # Errors
-    /// The same as for [`load`](Self::load), apart from the expiry.
-    pub fn load_allow_expired(dir: impl AsRef<Path>, role: Role) -> Result<Self, CertError> {
-        Self::load_with(dir.as_ref(), role, IfExpired::Accept).and_then(Self::with_revocation_list)
     }
 
     /// Reads only `ca.pem` and any `crl*.pem`. That is enough for a node that accepts clients
@@ -118,26 +108,25 @@ impl Credentials {
         Ok(credentials)
     }
 
-    /// Creates credentials from a certificate in memory.
-    ///
-    /// # Errors
-    /// Fails if `issued` was not signed by `ca`.
-    pub fn issued(ca: &CertificateAuthority, issued: &IssuedCert) -> Result<Self, CertError> {
-        let role = issued.role();
-        let cert = Pem::in_memory(&files::cert_file(role), issued.cert_pem());
-        let key = Pem::in_memory(&files::key_file(role), issued.key_pem());
-        let mut credentials = Self::anonymous(ca)?;
-        let identity = TlsIdentity::new(role, &cert, &key, &credentials.roots, IfExpired::Reject)?;
-        credentials.identity = Some(Arc::new(identity));
-        Ok(credentials)
+    /// Creates anonymous credentials from a CA's certificate in memory.
+    #[cfg(feature = "issuing")]
+    pub(crate) fn from_ca_pem(ca_pem: &str) -> Result<Self, CertError> {
+        Self::trusting(&Pem::in_memory(CA_CERT, ca_pem))
     }
 
-    /// Creates credentials that trust `ca` and have no certificate of their own.
-    ///
-    /// # Errors
-    /// Fails if the CA's certificate is invalid.
-    pub fn anonymous(ca: &CertificateAuthority) -> Result<Self, CertError> {
-        Self::trusting(&Pem::in_memory(CA_CERT, ca.cert_pem()))
+    /// Verifies and adds a certificate and key in memory.
+    #[cfg(feature = "issuing")]
+    pub(crate) fn with_identity(
+        mut self,
+        role: Role,
+        cert_pem: &str,
+        key_pem: &str,
+    ) -> Result<Self, CertError> {
+        let cert = Pem::in_memory(&files::cert_file(role), cert_pem);
+        let key = Pem::in_memory(&files::key_file(role), key_pem);
+        let identity = TlsIdentity::new(role, &cert, &key, &self.roots, IfExpired::Reject)?;
+        self.identity = Some(Arc::new(identity));
+        Ok(self)
     }
 
     /// Creates anonymous credentials that trust every certificate in `ca`.
@@ -177,9 +166,7 @@ impl Credentials {
         let reloaded = Self::load_with(dir, identity.role, IfExpired::Reject)?;
         let path_of = |name: &str| dir.join(name).display().to_string();
         if reloaded.roots.roots != self.roots.roots {
-            return Err(CertError::AuthorityChanged {
-                file: path_of(CA_CERT),
-            });
+            return Err(new_cert_error::authority_changed(path_of(CA_CERT)));
         }
 
         // A CA that was renewed with its old key, as cert-manager does it, is still the same root.
@@ -191,11 +178,11 @@ impl Credentials {
         let name = self.name();
         let found = reloaded.name();
         if name != found {
-            return Err(CertError::NameChanged {
-                file: path_of(&files::cert_file(identity.role)),
-                name: name.unwrap_or_default(),
-                found: found.unwrap_or_default(),
-            });
+            return Err(new_cert_error::name_changed(
+                path_of(&files::cert_file(identity.role)),
+                name.unwrap_or_default(),
+                found.unwrap_or_default(),
+            ));
         }
 
         let Some(reloaded) = reloaded.identity else {
@@ -235,24 +222,6 @@ impl Credentials {
         self.identity.clone()
     }
 
-    /// Whether a client that connects to `host`, a DNS name or IP address, accepts the certificate.
-    pub fn is_valid_for(&self, host: &str) -> bool {
-        use rustls::pki_types::ServerName;
-        use rustls::server::ParsedCertificate;
-
-        let Some(identity) = &self.identity else {
-            return false;
-        };
-        let key = identity.current();
-        let Ok(cert) = key.end_entity_cert().and_then(ParsedCertificate::try_from) else {
-            return false;
-        };
-        let Ok(name) = ServerName::try_from(host) else {
-            return false;
-        };
-        rustls::client::verify_server_name(&cert, &name).is_ok()
-    }
-
     /// These credentials' certificate, combined with other trusted CAs.
     #[cfg(test)]
     pub(super) fn with_roots(self, roots: Arc<RootCertStore>) -> Self {
@@ -283,9 +252,9 @@ impl TlsIdentity {
         let reset_secret = derive_reset_secret(&private_key);
         let certified = CertifiedKey::from_der(chain, private_key, &provider()).map_err(
             |error| match error {
-                rustls::Error::InconsistentKeys(_) => CertError::KeyMismatch {
-                    file: cert.file.clone(),
-                },
+                rustls::Error::InconsistentKeys(_) => {
+                    new_cert_error::key_mismatch(cert.file.clone())
+                }
                 error => unusable(&key.file, "private key", error),
             },
         )?;
@@ -349,6 +318,7 @@ impl Pem {
         })
     }
 
+    #[cfg(feature = "issuing")]
     fn in_memory(name: &str, text: &str) -> Self {
         Self {
             file: name.to_owned(),
@@ -404,17 +374,19 @@ fn verify_chain(
     let file = file.to_owned();
     if let Err(error) = result {
         return Err(match error {
-            InvalidCertificate(Expired | ExpiredContext { .. }) => CertError::Expired { file },
+            InvalidCertificate(Expired | ExpiredContext { .. }) => new_cert_error::expired(file),
             InvalidCertificate(NotValidYet | NotValidYetContext { .. }) => {
-                CertError::NotYetValid { file }
+                new_cert_error::not_yet_valid(file)
             }
-            InvalidCertificate(UnknownIssuer | BadSignature) => CertError::UnknownIssuer { file },
+            InvalidCertificate(UnknownIssuer | BadSignature) => {
+                new_cert_error::unknown_issuer(file)
+            }
             error => unusable(file, "certificate", error),
         });
     }
 
     if role_of(leaf) != Some(role) {
-        return Err(CertError::WrongRole { file, needed: role });
+        return Err(new_cert_error::wrong_role(file, role));
     }
     // A certificate from other tools can have a name that the cluster's roster cannot store.
     if role == Role::Node && common_name(leaf).is_some_and(|name| !is_valid_name(&name)) {
@@ -429,6 +401,33 @@ fn derive_reset_secret(private_key: &PrivateKeyDer<'_>) -> ring::hmac::Tag {
     use ring::hmac::{HMAC_SHA256, Key, sign};
     let key = Key::new(HMAC_SHA256, private_key.secret_der());
     sign(&key, b"ratelimit stateless reset 1")
+}
+
+/// Like [`Credentials::load`], but accepts an expired certificate. A node can then start and serve
+/// HTTP, although QUIC clients and peers reject it until it reloads a new certificate.
+///
+/// # Errors
+/// The same as for [`Credentials::load`], apart from the expiry.
+pub fn load_allow_expired(dir: impl AsRef<Path>, role: Role) -> Result<Credentials, CertError> {
+    Credentials::load_with(dir.as_ref(), role, IfExpired::Accept)?.with_revocation_list()
+}
+
+/// Whether a client that connects to `host`, a DNS name or IP address, accepts the certificate.
+pub fn is_valid_for(credentials: &Credentials, host: &str) -> bool {
+    use rustls::pki_types::ServerName;
+    use rustls::server::ParsedCertificate;
+
+    let Some(identity) = &credentials.identity else {
+        return false;
+    };
+    let key = identity.current();
+    let Ok(cert) = key.end_entity_cert().and_then(ParsedCertificate::try_from) else {
+        return false;
+    };
+    let Ok(name) = ServerName::try_from(host) else {
+        return false;
+    };
+    rustls::client::verify_server_name(&cert, &name).is_ok()
 }
 
 /// Whether `credentials` have a certificate from files, which [`Credentials::reload`] can replace.

@@ -17,9 +17,13 @@ mod tests;
 pub mod web;
 
 pub(crate) use client::client_tls;
-pub use credentials::{Credentials, expiries_of, is_reloadable, reset_secret_of, revocations_of};
+pub use credentials::{
+    Credentials, expiries_of, is_reloadable, is_valid_for, load_allow_expired, reset_secret_of,
+    revocations_of,
+};
 pub use expiry::CertExpiry;
 pub use remote::{RemoteIdentity, certificate_name};
+#[cfg(feature = "issuing")]
 pub(crate) use revocation::RevocationList;
 pub use revocation::{CertificateWatch, Revocations};
 pub(crate) use server::server_tls;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use std::{fs, future};
 
 use quinn::Connection;
-use ratelimit_core::api::CertError;
+use ratelimit_core::api::{CertError, new_cert_error};
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::Role;
 use rustls::pki_types::pem::PemObject as _;
@@ -54,7 +54,7 @@ impl RevocationList {
             Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
             Err(source) => {
                 let path = path.to_owned();
-                return Err(CertError::Read { path, source });
+                return Err(new_cert_error::read(path, source));
             }
         };
         text.trim()
@@ -127,10 +127,7 @@ fn warn_of_dropped_entries(old: &[RevocationList], new: &[RevocationList]) {
 }
 
 fn invalid_list(path: &Path, reason: &dyn ToString) -> CertError {
-    CertError::InvalidRevocationList {
-        path: path.to_owned(),
-        reason: reason.to_string(),
-    }
+    new_cert_error::invalid_revocation_list(path.to_owned(), reason.to_string())
 }
 
 /// What to do with a file that is invalid, or that names the certificate of whoever loads it. All
@@ -209,7 +206,7 @@ impl Revocations {
             if let Some(serial) = list.find(own_chain, &self.roots) {
                 list.serials.remove(&serial);
                 let path = path.to_owned();
-                outcome = Err(CertError::OwnCertificateRevoked { path });
+                outcome = Err(new_cert_error::own_certificate_revoked(path));
             }
             lists.push(list);
         }

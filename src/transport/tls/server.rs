@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quinn::Connection;
 use quinn::crypto::rustls::HandshakeData;
-use ratelimit_core::api::CertError;
+use ratelimit_core::api::{CertError, new_cert_error};
 use ratelimit_core::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, ALPN_PEER};
 use ratelimit_core::types::Role;
 use rustls::ServerConfig;
@@ -36,10 +36,10 @@ pub(crate) fn server_tls(
 ) -> Result<ServerConfig, CertError> {
     let is_node = credentials.role() == Some(Role::Node);
     let Some(identity) = credentials.identity().filter(|_| is_node) else {
-        return Err(CertError::WrongRole {
-            file: "the given certificate".to_owned(),
-            needed: Role::Node,
-        });
+        return Err(new_cert_error::wrong_role(
+            "the given certificate".to_owned(),
+            Role::Node,
+        ));
     };
 
     let mut verifier = WebPkiClientVerifier::builder_with_provider(credentials.roots(), provider());

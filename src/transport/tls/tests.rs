@@ -11,7 +11,8 @@ use ratelimit_core::types::Role;
 use rustls::pki_types::{CertificateDer, UnixTime};
 
 use super::{
-    Alpn, ClientAuth, Credentials, RemoteIdentity, certificate_name, client_tls, server_tls,
+    Alpn, ClientAuth, Credentials, RemoteIdentity, certificate_name, client_tls, is_valid_for,
+    server_tls,
 };
 use crate::atomic_file::IfExists;
 use crate::certs::CertificateAuthority;
@@ -19,7 +20,7 @@ use crate::endpoint::{ServerEndpointConfig, UdpOptions, bind, client_config, cli
 
 fn credentials(ca: &CertificateAuthority, role: Role) -> Credentials {
     let issued = ca.issue(role, "someone", &[]).unwrap();
-    Credentials::issued(ca, &issued).unwrap()
+    ca.credentials(&issued).unwrap()
 }
 
 /// A node's endpoint on a free port.
@@ -62,7 +63,7 @@ async fn the_handshake_tells_the_protocol_the_role_and_the_name() {
     for (alpn, role, expected) in cases {
         let credentials = match role {
             Some(role) => credentials(&ca, role),
-            None => Credentials::anonymous(&ca).unwrap(),
+            None => ca.anonymous_credentials().unwrap(),
         };
         let config = client_config(&credentials, alpn, UdpOptions::default()).unwrap();
         let (server_end, _client_end) = connect(&node, config).await.unwrap();
@@ -89,7 +90,7 @@ async fn untrusted_clients_fail_the_handshake() {
     let cases = [
         (
             "without a certificate",
-            Credentials::anonymous(&ca).unwrap(),
+            ca.anonymous_credentials().unwrap(),
             ALPN_CLIENT,
         ),
         ("with a certificate from another CA", mixed, ALPN_CLIENT),
@@ -126,7 +127,7 @@ async fn a_client_accepts_only_node_certificates() {
         let key = rustls::sign::CertifiedKey::from_der(vec![cert.der().clone()], key, &provider);
         own.identity().unwrap().replace(Arc::new(key.unwrap()));
         let server = server_tls(&own, ClientAuth::Optional).unwrap();
-        let client = Credentials::anonymous(&ca).unwrap();
+        let client = ca.anonymous_credentials().unwrap();
         (server, client.with_roots(Arc::new(roots)))
     };
     let server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls.0).unwrap()));
@@ -178,12 +179,12 @@ fn a_certificate_is_valid_for_its_hosts_and_loopback() {
     let ca = CertificateAuthority::create("test").unwrap();
     let hosts = ["limits.example".to_owned(), "10.0.0.7".to_owned()];
     let issued = ca.issue(Role::Node, "n", &hosts).unwrap();
-    let own = Credentials::issued(&ca, &issued).unwrap();
+    let own = ca.credentials(&issued).unwrap();
     for host in ["limits.example", "10.0.0.7", "127.0.0.1", "::1"] {
-        assert!(own.is_valid_for(host), "{host}");
+        assert!(is_valid_for(&own, host), "{host}");
     }
     for host in ["other.example", "10.0.0.8", "", "no host"] {
-        assert!(!own.is_valid_for(host), "{host}");
+        assert!(!is_valid_for(&own, host), "{host}");
     }
 }
 

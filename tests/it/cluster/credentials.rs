@@ -3,9 +3,12 @@
 use std::fs;
 use std::time::Duration;
 
-use distributed_rate_limiter::admin::{CertificateAuthority, IfExists, RingStatus};
-use distributed_rate_limiter::{Credentials, Role};
+use distributed_rate_limiter::Role;
+use distributed_rate_limiter::admin::RingStatus;
 use ratelimit_cluster::overview::{ClusterSnapshot, Health, NodeReply, NodeReport};
+use ratelimit_transport::atomic_file::IfExists;
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::tls::load_allow_expired;
 
 use super::eventually_async;
 use crate::revocation::revoke_and_copy;
@@ -37,7 +40,7 @@ fn reload(cluster: &Cluster, index: usize) -> String {
 /// Gives a running node a new certificate.
 fn renew(cluster: &Cluster, index: usize, mut lifetime: Duration) {
     let dir = cluster.certs_of(index);
-    let old = Credentials::load_allow_expired(&dir, Role::Node).unwrap();
+    let old = load_allow_expired(&dir, Role::Node).unwrap();
     let name = old.name().unwrap();
     let hosts = [cluster.address(index).ip().to_string()];
     // On a busy machine, the certificate can expire before the node has loaded it.

@@ -5,8 +5,10 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use distributed_rate_limiter::admin::{Admin, CertificateAuthority, IfExists};
+use distributed_rate_limiter::admin::Admin;
 use distributed_rate_limiter::{Client, ClientBuilder, Credentials, Role};
+use ratelimit_transport::atomic_file::IfExists;
+use ratelimit_transport::certs::CertificateAuthority;
 use tempfile::TempDir;
 
 use super::binaries::{Binaries, workers};

@@ -4,7 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 
 use distributed_rate_limiter::Role;
-use distributed_rate_limiter::admin::{CertificateAuthority, IfExists};
+use ratelimit_transport::atomic_file::IfExists;
+use ratelimit_transport::certs::CertificateAuthority;
 use tempfile::TempDir;
 
 /// The token files and the HTTPS certificate, which must outlive the nodes that use them.

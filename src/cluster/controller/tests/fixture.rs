@@ -13,7 +13,6 @@ use ratelimit_engine::clock;
 use ratelimit_server::node::{Node, NodeOptions};
 use ratelimit_transport::certs::CertificateAuthority;
 use ratelimit_transport::endpoint::UdpOptions;
-use ratelimit_transport::tls::Credentials;
 use tokio::sync::mpsc;
 
 use crate::consensus::ConsensusMessage;
@@ -47,7 +46,7 @@ impl Fixture {
     pub(super) async fn start() -> Self {
         let authority = CertificateAuthority::create("test").unwrap();
         let certificate = authority.issue(Role::Node, "honest", &["127.0.0.1".to_owned()]);
-        let certificate = Credentials::issued(&authority, &certificate.unwrap()).unwrap();
+        let certificate = authority.credentials(&certificate.unwrap()).unwrap();
         let mut options = NodeOptions::new(certificate);
         options.workers = 1;
         let mut policies = PolicySet::default();

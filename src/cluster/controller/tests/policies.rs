@@ -11,7 +11,6 @@ use ratelimit_core::types::{Role, Source};
 use ratelimit_engine::clock;
 use ratelimit_server::node::{Node, NodeOptions};
 use ratelimit_transport::certs::CertificateAuthority;
-use ratelimit_transport::tls::Credentials;
 use tokio::sync::oneshot;
 
 use crate::catalog::MAX_POLICY_TEXT_BYTES;
@@ -43,7 +42,7 @@ async fn start(
 ) -> (Node, Admin) {
     let name = format!("node-{}", join.len());
     let certificate = authority.issue(Role::Node, &name, &["127.0.0.1".to_owned()]);
-    let certificate = Credentials::issued(authority, &certificate.unwrap()).unwrap();
+    let certificate = authority.credentials(&certificate.unwrap()).unwrap();
     let mut options = NodeOptions::new(certificate);
     options.workers = 1;
     options.follow_policies = true;

@@ -16,7 +16,6 @@ use ratelimit_core::types::{ClusterVersion, Role};
 use ratelimit_engine::clock;
 use ratelimit_server::node::{Node, NodeOptions, test_util};
 use ratelimit_transport::certs::CertificateAuthority;
-use ratelimit_transport::tls::Credentials;
 
 use crate::peer::tests::credentials;
 
@@ -46,7 +45,7 @@ impl Machines {
         let issued = self
             .authority
             .issue(Role::Node, name, &["127.0.0.1".to_owned()]);
-        let certificate = Credentials::issued(&self.authority, &issued.unwrap()).unwrap();
+        let certificate = self.authority.credentials(&issued.unwrap()).unwrap();
         let mut options = NodeOptions::new(certificate);
         options.workers = 1;
         options.data_dir = Some(self.root.path().join(name));

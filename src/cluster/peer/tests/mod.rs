@@ -45,7 +45,7 @@ pub(crate) struct TestNode {
 
 pub(crate) fn credentials(authority: &CertificateAuthority, role: Role, name: &str) -> Credentials {
     let issued = authority.issue(role, name, &[]).unwrap();
-    Credentials::issued(authority, &issued).unwrap()
+    authority.credentials(&issued).unwrap()
 }
 
 /// The certificate name of test node `id`.

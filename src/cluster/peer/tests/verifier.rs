@@ -16,7 +16,6 @@ use ratelimit_engine::clock;
 use ratelimit_server::node::{Node, NodeOptions};
 use ratelimit_transport::certs::CertificateAuthority;
 use ratelimit_transport::endpoint::UdpOptions;
-use ratelimit_transport::tls::Credentials;
 
 use super::{CLUSTER, PeerNetwork, TestNode, connected_pair, credentials, free_address, node_name};
 use crate::gossip::identity::{Address, MemberId};
@@ -265,7 +264,7 @@ async fn untrusted_certificates_and_other_roles_are_rejected() {
     let cases = [
         credentials(&authority, Role::Client, "c"),
         credentials(&authority, Role::Admin, "c"),
-        Credentials::anonymous(&authority).unwrap(),
+        authority.anonymous_credentials().unwrap(),
         // Neither side trusts the other's CA.
         credentials(&foreign, Role::Node, &node_name(2)),
     ];

@@ -32,7 +32,6 @@ use ratelimit_core::telemetry::HistogramSnapshot;
 use ratelimit_core::types::{BearerToken, HeaderStyle, KeyFrom, MonoTime, Role};
 use ratelimit_engine::{CommitLatencies, DegradedCounts, PolicyMetrics, WaitMetrics};
 use ratelimit_transport::certs::CertificateAuthority;
-use ratelimit_transport::tls::Credentials;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -73,7 +72,7 @@ fn settings() -> HttpSettings {
         has_probe_listener: false,
         supervisor: None,
         admin_builder: ratelimit_client::Client::builder()
-            .tls(Credentials::issued(&authority, &issued).unwrap()),
+            .tls(authority.credentials(&issued).unwrap()),
     }
 }
 

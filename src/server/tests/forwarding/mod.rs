@@ -69,7 +69,7 @@ struct Cluster {
 
 fn credentials(authority: &CertificateAuthority, role: Role) -> Credentials {
     let issued = authority.issue(role, "someone", &[]).unwrap();
-    Credentials::issued(authority, &issued).unwrap()
+    authority.credentials(&issued).unwrap()
 }
 
 impl Cluster {

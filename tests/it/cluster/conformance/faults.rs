@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ratelimit_client::admin::CertificateAuthority;
 use ratelimit_client::outcome::{Operation, Outcome, OutcomeResult};
-use ratelimit_client::{Client, ClientBuilder, Credentials, Error, OnUnavailable, Role, Routing};
+use ratelimit_client::{Client, ClientBuilder, Error, OnUnavailable, Role, Routing};
+use ratelimit_transport::certs::CertificateAuthority;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::task::JoinHandle;
@@ -58,7 +58,7 @@ fn to_builder(case: &Value, proxy: &Proxy) -> ClientBuilder {
     let options = &case["client"];
     let duration = |name: &str| options[name].as_u64().map(Duration::from_millis);
     let tls = match case["setup"].as_str() {
-        Some("wrong-credentials") => Credentials::anonymous(&proxy.authority).unwrap(),
+        Some("wrong-credentials") => proxy.authority.anonymous_credentials().unwrap(),
         Some("untrusted-certificate") => credentials(
             &CertificateAuthority::create("other").unwrap(),
             Role::Client,

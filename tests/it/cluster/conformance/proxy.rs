@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quinn::{ClientConfig, Connection, Endpoint, Incoming, RecvStream, SendStream};
-use ratelimit_client::admin::CertificateAuthority;
 use ratelimit_client::error::{Outage, QueueScope};
 use ratelimit_client::{Credentials, Role, WireError};
 use ratelimit_core::protocol::client::{Request, RequestBody, Response, ResponseBody};
 use ratelimit_core::protocol::frame::{self, FrameBuffer};
 use ratelimit_core::protocol::hello::ALPN_CLIENT;
+use ratelimit_transport::certs::CertificateAuthority;
 use ratelimit_transport::endpoint::{
     ServerEndpointConfig, UdpOptions, bind, client_config, client_endpoint_from,
 };
@@ -26,7 +26,7 @@ use crate::support::Cluster;
 
 pub(super) fn credentials(authority: &CertificateAuthority, role: Role) -> Credentials {
     let issued = authority.issue(role, "conformance", &[]).unwrap();
-    Credentials::issued(authority, &issued).unwrap()
+    authority.credentials(&issued).unwrap()
 }
 
 pub(super) struct Proxy {
