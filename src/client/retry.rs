@@ -22,7 +22,7 @@
 
 use std::time::Duration;
 
-use ratelimit_core::api::{Error, timed_out};
+use ratelimit_core::api::{Error, new_error};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{Backoff, NodeId, Slot};
 
@@ -321,7 +321,7 @@ impl RetryState {
             Error::Overloaded
             | Error::UnexpectedResponse
             | Error::Refused(WireError::KeyOverloaded { .. }) => WireError::ResponseLost.into(),
-            Error::Timeout { after, .. } => timed_out(after, true),
+            Error::Timeout { after, .. } => new_error::timeout(after, true),
             _ => Error::ConnectionLost,
         }
     }

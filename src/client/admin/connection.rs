@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ratelimit_core::api::{Error, Key, KeyTarget, timed_out};
+use ratelimit_core::api::{Error, Key, KeyTarget, new_error};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, HotKeys, InitOutcome, InitStep, KeyInspection,
@@ -13,7 +13,6 @@ use ratelimit_core::protocol::admin::{
     RingStatus,
 };
 use ratelimit_core::protocol::call::{self, AdminCall};
-use ratelimit_core::protocol::error::malformed;
 use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::frame::{
     FrameBuffer, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES,
@@ -127,7 +126,8 @@ impl Admin {
     /// Repeated and concurrent calls, at any nodes, create at most one cluster.
     ///
     /// # Errors
-    /// Fails with [`WireError::CommandRefused`] if the nodes' join lists disagree.
+    /// Fails with [`WireError::CommandRefused`](crate::WireError::CommandRefused) if the nodes' join
+    /// lists disagree.
     pub async fn init_cluster(&self) -> Result<InitOutcome, Error> {
         init_step(self, InitStep::Request).await
     }
@@ -162,7 +162,8 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// Fails with [`WireError::CommandRefused`], and changes nothing, if the command is not valid
+    /// Fails with [`WireError::CommandRefused`](crate::WireError::CommandRefused), and changes
+    /// nothing, if the command is not valid
     /// in the cluster's current state. Commands are idempotent, so it is safe to retry after any
     /// error.
     pub async fn node_command(&self, command: NodeCommand) -> Result<(), Error> {
@@ -180,9 +181,10 @@ impl Admin {
     ///
     /// # Errors
     /// Nothing has changed after these errors:
-    /// - [`WireError::Malformed`], listing every problem, if the text is invalid.
-    /// - [`WireError::CommandRefused`] if it has no policies.
-    /// - [`WireError::CatalogUnavailable`] during an outage.
+    /// - [`WireError::Malformed`](crate::WireError::Malformed), listing every problem, if the text
+    ///   is invalid.
+    /// - [`WireError::CommandRefused`](crate::WireError::CommandRefused) if it has no policies.
+    /// - [`WireError::CatalogUnavailable`](crate::WireError::CatalogUnavailable) during an outage.
     ///
     /// After an error for which [`Error::may_have_counted`] holds, the outcome is unknown: either
     /// all nodes activate the policies, or none does.
@@ -194,7 +196,8 @@ impl Admin {
     /// concurrent change is not overwritten.
     ///
     /// # Errors
-    /// Also fails with [`WireError::PoliciesChanged`] if a different set is active.
+    /// Also fails with [`WireError::PoliciesChanged`](crate::WireError::PoliciesChanged) if a
+    /// different set is active.
     pub async fn replace_policies(
         &self,
         expected: &ActivePolicies,
@@ -228,10 +231,10 @@ impl Admin {
     ) -> Result<AdminResponse, Error> {
         let mut encoded = Vec::new();
         frame::encode_within(MAX_ADMIN_REQUEST_BYTES, request, &mut encoded)
-            .map_err(|error| malformed(error.to_string()))?;
+            .map_err(|error| new_error::malformed(error.to_string()))?;
 
         let Ok(result) = tokio::time::timeout(timeout, self.round_trip(&encoded)).await else {
-            return Err(timed_out(timeout, true));
+            return Err(new_error::timeout(timeout, true));
         };
         let bytes = result.map_err(|error| {
             tracing::debug!(%error, address = %self.address(), "admin request failed");

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use ratelimit_core::api::{ConnectError, Error, timed_out};
+use ratelimit_core::api::{ConnectError, Error, new_error};
 use ratelimit_core::protocol::client::{ProvisionalDecisions, ResponseBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::NodeId;
@@ -75,9 +75,9 @@ impl CallFailure {
     pub(crate) fn into_error(self, timeout: Duration) -> Error {
         match self {
             Self::Refused(error) => error.into(),
-            Self::TimedOut { sent } => timed_out(timeout, sent),
+            Self::TimedOut { sent } => new_error::timeout(timeout, sent),
             // An unsent request is retried until its deadline.
-            Self::NotSent => timed_out(timeout, false),
+            Self::NotSent => new_error::timeout(timeout, false),
             Self::ConnectionLost { .. } => Error::ConnectionLost,
             Self::Unreachable(error) => Error::Unreachable(error),
             Self::NoConnection(error) | Self::Fatal(error) => error,

@@ -12,8 +12,8 @@ use quinn::{
     TransportErrorCode,
 };
 use rand::seq::SliceRandom;
-use ratelimit_core::api::{ConnectError, new_connect_error};
-use ratelimit_core::protocol::error::{WireError, overloaded};
+use ratelimit_core::api::{ConnectError, new_connect_error, new_error};
+use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::protocol::hello::{Hello, HelloResponse, VERSIONS, Welcome};
@@ -410,7 +410,7 @@ impl Dialer {
 /// Translates a QUIC or TLS error during the handshake into one that says what to fix.
 fn classify(address: SocketAddr, error: ConnectionError) -> ConnectError {
     let refused = |source| new_connect_error::refused(address, source);
-    let node_full = overloaded(NODE_FULL_RETRY_MS);
+    let node_full = new_error::overloaded(NODE_FULL_RETRY_MS);
     let close_code = match &error {
         ConnectionError::ApplicationClosed(close) => CloseCode::from_number(close.error_code),
         _ => None,

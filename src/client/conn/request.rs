@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use ratelimit_core::api::Error;
+use ratelimit_core::api::{Error, new_error};
 use ratelimit_core::protocol::batch::{CheckKind, encode_checks};
 use ratelimit_core::protocol::client::{CheckRequest, MAX_BATCH_SIZE, RequestBody};
-use ratelimit_core::protocol::error::malformed;
 use ratelimit_core::protocol::frame::MAX_FRAME_BYTES;
 
 /// An upper bound on an encoded check: policy name (64), key (256), four inline limits and a cost.
@@ -30,7 +29,7 @@ pub(crate) fn encode_check<'b>(
 }
 
 fn unencodable(error: &postcard::Error) -> Error {
-    malformed(error.to_string()).into()
+    new_error::malformed(error.to_string()).into()
 }
 
 /// An encoded [`RequestBody`]. Cheap to clone.
@@ -54,7 +53,7 @@ impl EncodedRequest {
         // The node would close the stream, and with it the requests of other callers.
         if body.len() > MAX_BATCH_BYTES {
             let reason = format!("it is longer than {MAX_BATCH_BYTES} bytes");
-            return Err(malformed(reason).into());
+            return Err(new_error::malformed(reason).into());
         }
         Ok(Self {
             body: body.into(),

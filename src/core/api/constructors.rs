@@ -14,6 +14,20 @@ macro_rules! constructors {
     )+};
 }
 
+/// The constructors of [`Error`](super::Error) and of the `WireError` within it.
+pub mod new_error {
+    use std::time::Duration;
+
+    use crate::api::Error;
+    use crate::protocol::error::WireError;
+
+    constructors! {
+        timeout => Error::Timeout { after: Duration, may_have_counted: bool }
+        malformed => WireError::Malformed { reason: String }
+        overloaded => WireError::Overloaded { retry_ms: u32 }
+    }
+}
+
 /// The constructors of [`CertError`](super::CertError).
 pub mod new_cert_error {
     use std::io;

@@ -111,7 +111,7 @@ pub enum Error {
     /// The call needs a real limiter, and this [`RateLimiter`](crate::api::RateLimiter) is a mock.
     #[error(
         "`{method}` needs a real limiter; use an embedded `Limiter` instead of a mock, or forward \
-         `RateLimiter::backend` in a wrapper"
+         `admit` and `backend` in a wrapper"
     )]
     #[non_exhaustive]
     Unsupported {
@@ -122,14 +122,6 @@ pub enum Error {
     /// request that was already sent may have been counted.
     #[error("the client is closed or its runtime has shut down; create a new client")]
     Closed,
-}
-
-/// Creates an [`Error::Timeout`].
-pub const fn timed_out(after: Duration, may_have_counted: bool) -> Error {
-    Error::Timeout {
-        after,
-        may_have_counted,
-    }
 }
 
 fn advise_waiter(retry_after: Duration, decisions: &[Decision]) -> String {

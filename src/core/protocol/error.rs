@@ -316,16 +316,6 @@ impl WireError {
     }
 }
 
-/// Creates a [`WireError::Malformed`], for a request that the client cannot encode.
-pub const fn malformed(reason: String) -> WireError {
-    WireError::Malformed { reason }
-}
-
-/// Creates a [`WireError::Overloaded`], for a connection that a full node has refused.
-pub const fn overloaded(retry_ms: u32) -> WireError {
-    WireError::Overloaded { retry_ms }
-}
-
 impl From<KeyHashError> for WireError {
     fn from(error: KeyHashError) -> Self {
         let reason = error.to_string();
