@@ -31,8 +31,8 @@ use ratelimit_core::types::Grant;
 /// }
 /// ```
 ///
-/// With nested layers, the handler gets that of the innermost. It keeps the permits of the outer
-/// layers too, but has only its own layer's decision, and refunds only that.
+/// With nested layers, the handler gets the innermost layer's `Admitted`. It also holds the outer
+/// layers' permits, but `decision` and `refund` cover only the innermost layer.
 #[derive(Clone)]
 pub struct Admitted(Arc<Shared>);
 
@@ -50,7 +50,7 @@ struct Shared {
 pub(super) struct Target {
     pub(super) policy: String,
     pub(super) key: String,
-    /// Those of an inline policy.
+    /// The limits, if the policy is inline.
     pub(super) limits: Option<Limits>,
 }
 
@@ -88,8 +88,8 @@ impl Admitted {
         }))
     }
 
-    /// Returns the decision. Its `decisions` begin with that of the layer's own policy, and go on
-    /// with those added by [`also`](crate::RateLimitLayer::also).
+    /// Returns the decision. `decisions[0]` is for the layer's own policy. The rest are for the
+    /// policies added with [`also`](crate::RateLimitLayer::also), in order.
     pub fn decision(&self) -> &AtomicDecision {
         &self.0.decision
     }

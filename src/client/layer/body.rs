@@ -39,6 +39,9 @@ pin_project! {
     /// caller's next request finds them free. That frame waits one round trip, or in an outage up
     /// to the client's timeout. If the body is dropped earlier, as when the caller hangs up, a
     /// `Client` releases the permits in the background, and an in-memory `Limiter` at once.
+    ///
+    /// If the application still has a clone of the request's [`Admitted`](crate::Admitted), the
+    /// permits are held until that is dropped.
     pub struct ResponseBody<B> {
         #[pin]
         inner: Either<B, RejectionBody>,

@@ -69,8 +69,8 @@ pub enum RejectionCause<'a> {
     },
 }
 
-/// The form of the default responses. The application chooses it, and never a request: a proxy takes
-/// gRPC's status 200 for success.
+/// The form of the default responses. It is never inferred from the request. Otherwise a caller could
+/// claim to use gRPC and get status 200, which a proxy takes for permission.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Protocol {
     Http,

@@ -190,8 +190,8 @@ impl RateLimitLayer {
     /// Makes the default responses gRPC statuses, for a tonic server. Without this, a gRPC client
     /// reports a denial as `UNAVAILABLE`.
     ///
-    /// Such a response has the HTTP status 200, whatever the request is. So do not use this for a
-    /// service whose HTTP status a proxy takes as permission, as with nginx's `auth_request`.
+    /// gRPC reports errors in headers, so every rejection then has the HTTP status 200. Do not use
+    /// this behind nginx's `auth_request`, which would take that for permission.
     #[must_use]
     pub fn grpc(mut self) -> Self {
         Arc::make_mut(&mut self.config).protocol = Protocol::Grpc;

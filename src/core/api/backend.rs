@@ -1,4 +1,4 @@
-//! The operations on which atomic checks and reservations are built.
+//! How the API's calls reach a real limiter.
 
 use std::fmt;
 use std::pin::Pin;
@@ -102,7 +102,7 @@ pub trait KeyBackend<E>: Send + Sync + 'static {
 
 pub(crate) type SharedBackend<E> = Arc<dyn KeyBackend<E>>;
 
-/// A handle to a real limiter. A wrapper passes it on from
+/// A handle to a real limiter. A wrapper returns its inner limiter's handle from
 /// [`RateLimiter::backend`](super::RateLimiter::backend).
 #[derive(Clone)]
 pub struct Backend {
@@ -134,7 +134,7 @@ pub fn logs_failures(backend: &Backend) -> bool {
     backend.keys.logs_failures()
 }
 
-/// Has `backend` [execute](KeyBackend::execute) a call, and returns its result.
+/// [Executes](KeyBackend::execute) a call on `backend`, and returns its typed result.
 pub async fn send<T, E: BackendError>(
     backend: &dyn KeyBackend<E>,
     call: ClientCall<'_, T>,

@@ -40,10 +40,13 @@ use crate::types::Grant;
 /// }
 /// ```
 ///
-/// A mock needs only [`decide`](Self::decide) for checks, peeks and waits. The other calls, such as
-/// `check_all` and `reserve`, need a real limiter, and otherwise fail with [`Error::Unsupported`].
-/// A wrapper around a real limiter implements `decide`, [`admit`](Self::admit) and
-/// [`backend`](Self::backend), as `Arc` does.
+/// A mock that implements only [`decide`](Self::decide) supports `check`, `peek`, `wait`,
+/// `check_batch`, and a `RateLimitLayer` with one policy. Its other calls fail with
+/// [`Error::Unsupported`].
+///
+/// A wrapper around a real limiter must also forward [`admit`](Self::admit) and
+/// [`backend`](Self::backend), as `Arc` does. Calls such as `check_all` and `reserve` go straight to
+/// that backend, and bypass the wrapper's `decide`.
 ///
 /// ```
 /// use std::time::Duration;

@@ -122,7 +122,7 @@ impl Render for BlockOutput {
 pub(crate) struct UnblockArgs {
     #[command(flatten)]
     target: TargetArgs,
-    /// Lift the blocks that `block_for` has imposed on all keys of the policy, instead of naming KEY
+    /// Lift the blocks that `block_for` has imposed on all keys of the policy
     ///
     /// Pauses, and blocks that an admin has set, stay as they are.
     #[arg(long, conflicts_with_all = ["key", "key_hash", "literal"])]

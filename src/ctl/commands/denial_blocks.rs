@@ -30,7 +30,8 @@ pub(super) async fn lift_all(
             output.print(&tally)?;
             Ok(tally.exit())
         }
-        Err(error) if tally == Tally::new(policy) => Err(error),
+        // Nothing was done, so there is nothing to report.
+        Err(error) if tally.lifted + tally.not_lifted == 0 => Err(error),
         Err(error) => {
             output.print(&tally)?;
             Err(error.hint("the policy may have further blocks; run the command again"))
