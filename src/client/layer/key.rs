@@ -28,6 +28,14 @@ impl<F: Fn(&Parts) -> Option<String> + Send + Sync + 'static> KeyExtractor for F
 /// The key from `Authorization` is the credential alone, so `Bearer abc` and `bearer  abc` both
 /// give `abc`. A request has no key if it repeats the header or its credential is ambiguous, as in
 /// `Bearer abc def`, because the service might then use another value than the one that is counted.
+///
+/// This does not authenticate. Any scheme is accepted, as is a single word without one, and each
+/// invented token gets a limit of its own. So authenticate first, or limit the caller's address too
+/// with [`also`](crate::RateLimitLayer::also).
+///
+/// Give the policy `secret_keys = true`, so that operators do not see the tokens. A key of more than
+/// 256 bytes is rejected with 400. If your tokens can be longer, as JWTs often are, use a closure
+/// that returns the authenticated user instead.
 #[derive(Debug, Clone)]
 pub struct HeaderKey(HeaderName);
 
