@@ -1,5 +1,6 @@
 //! Building blocks of the Envoy service: deadlines, owned checks and status codes.
 
+use std::marker::PhantomData;
 use std::time::Duration;
 
 use ratelimit_core::api::OwnedTarget;
@@ -8,16 +9,21 @@ use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, PolicyRef};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::MonoTime;
 use ratelimit_engine::{CheckMode, CheckResult};
+use tonic::codec::{BufferSettings, Codec};
 use tonic::metadata::MetadataMap;
 use tonic::server::Grpc;
 use tonic::{Code, Status, Streaming};
-use tonic_prost::ProstCodec;
+use tonic_prost::{ProstDecoder, ProstEncoder};
 
 use crate::dispatch::Dispatcher;
 use crate::frontend::long_key::shorten;
 
 /// Enough for a thousand checks with the longest keys and policy names.
 pub(super) const MAX_MESSAGE_BYTES: usize = 1 << 20;
+
+/// The first size of a call's two buffers, which grow if they must. An ordinary message fits, and
+/// tonic's default would be 8 KiB.
+const INITIAL_BUFFER_BYTES: usize = 512;
 
 /// The longest timeout of a call, and the timeout of one without `grpc-timeout`.
 pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,12 +63,40 @@ pub(super) fn decision_deadline(now: MonoTime, timeout: Duration) -> MonoTime {
     now.plus(timeout.saturating_sub(margin))
 }
 
-pub(super) fn codec<Resp, Req>() -> Grpc<ProstCodec<Resp, Req>>
+pub(super) fn codec<Resp, Req>() -> Grpc<SmallBufferCodec<Resp, Req>>
 where
     Resp: prost::Message + 'static,
     Req: prost::Message + Default + 'static,
 {
-    Grpc::new(ProstCodec::default()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    Grpc::new(SmallBufferCodec(PhantomData)).max_decoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+/// Like tonic's codec for Protocol Buffers, but with buffers of [`INITIAL_BUFFER_BYTES`].
+pub(super) struct SmallBufferCodec<Resp, Req>(PhantomData<(Resp, Req)>);
+
+impl<Resp, Req> Codec for SmallBufferCodec<Resp, Req>
+where
+    Resp: prost::Message + 'static,
+    Req: prost::Message + Default + 'static,
+{
+    type Encode = Resp;
+    type Decode = Req;
+    type Encoder = ProstEncoder<Resp>;
+    type Decoder = ProstDecoder<Req>;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        ProstEncoder::new(small_buffers())
+    }
+
+    fn decoder(&mut self) -> Self::Decoder {
+        ProstDecoder::new(small_buffers())
+    }
+}
+
+fn small_buffers() -> BufferSettings {
+    /// tonic's default. A response has only one message, which is sent at once anyway.
+    const YIELD_THRESHOLD_BYTES: usize = 32 * 1024;
+    BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_THRESHOLD_BYTES)
 }
 
 /// Reads the message of a unary call. If tonic did that, it would answer an oversized message with
