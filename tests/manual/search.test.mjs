@@ -57,8 +57,7 @@ for (const [query, page] of QUERIES) {
   });
 }
 
-test("the internals and the QUIC messages are not searched", () => {
-  const excluded = /^(internals\/|reference\/quic-messages)/;
-  const indexed = search.doc_urls.find((url) => excluded.test(url));
+test("the internals are not searched", () => {
+  const indexed = search.doc_urls.find((url) => url.startsWith("internals/"));
   assert.equal(indexed, undefined);
 });

@@ -8,7 +8,8 @@ from typing import NamedTuple
 from client import Reader, frame
 
 SRC = Path(__file__).resolve().parents[3] / "src"
-TEXT = "".join((SRC / f"docs/reference/{p}.md").read_text() for p in ("quic", "quic-messages"))
+PAGES = ["reference/quic.md", "internals/quic-messages.md"]
+TEXT = "".join((SRC / "docs" / page).read_text() for page in PAGES)
 
 
 def table(heading):
