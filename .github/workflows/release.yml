@@ -105,18 +105,22 @@ jobs:
           path: target/packages
 
   image:
-    needs: version
+    needs: [version, server]
     strategy:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    timeout-minutes: 20
     env:
       VERSION: ${{ needs.version.outputs.version }}
     steps:
       - uses: actions/checkout@v4
         with: {persist-credentials: false}
-      - run: docker build --file config/container/Dockerfile --tag "ratelimit:$VERSION" .
+      - uses: actions/download-artifact@v4
+        with:
+          name: server-${{ runner.arch }}
+          path: target/packages
+      - run: tools/build-image target/packages/ratelimit-*.tar.gz "ratelimit:$VERSION"
       - name: Run a node
         run: |
           docker run --detach --name node --publish 127.0.0.1:7480:7480 "ratelimit:$VERSION"
@@ -124,6 +128,7 @@ jobs:
           curl --fail --retry 60 --retry-delay 1 --retry-all-errors http://127.0.0.1:7480/readyz
       - run: docker save "ratelimit:$VERSION" | gzip >"image-$VERSION-linux-$(uname -m).tar.gz"
       - uses: mamba-org/setup-micromamba@v2
+      # The tarball's SBOM lists the crates and the libraries that the image gets from it.
       - name: Write the SBOM of the image's Debian packages
         run: |
           tools/internal/install-tool syft

@@ -1,6 +1,9 @@
 # An image with ratelimitd and ratelimitctl. Build it from the repository root:
 #   docker build -f config/container/Dockerfile -t ratelimit .
 #
+# That build has no profile-guided optimisation. For production, use tools/build-image, which puts
+# the programs of a release into the same image.
+#
 # By default it runs `ratelimitd start`, a durable single node:
 #   docker run -v ratelimit:/var/lib/ratelimit -p 127.0.0.1:7480:7480 ratelimit
 #
@@ -41,13 +44,15 @@ RUN find src -name '*.rs' -exec touch {} + \
  && mkdir /release \
  && tar -xzf target/packages/ratelimit-*.tar.gz -C /release --strip-components=1
 
+# tools/build-image builds this stage alone, with an unpacked tarball as /release.
 FROM debian:bookworm-20260918-slim
 RUN useradd --uid 10001 --user-group --home-dir /var/lib/ratelimit --shell /usr/sbin/nologin ratelimit \
  && install -d -o ratelimit -g ratelimit -m 0700 /var/lib/ratelimit \
  && install -d /etc/ratelimit
-COPY --from=build /release/bin/ /usr/local/bin/
-COPY --from=build /release/share/doc/ratelimit/ /usr/local/share/doc/ratelimit/
+COPY --from=build /release/ /usr/local/
 USER 10001:10001
+# Fails the build if the programs need a newer glibc, or another processor.
+RUN ratelimitd --version && ratelimitctl --version
 WORKDIR /var/lib/ratelimit
 VOLUME /var/lib/ratelimit
 EXPOSE 7480/tcp 7400/udp

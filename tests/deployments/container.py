@@ -153,6 +153,16 @@ def policies_of(container):
     return policies
 
 
+def released_image():
+    step("Build the image from the tarball")
+    (commands,) = manual_blocks(INSTALLING, "Build the image for production")
+    release, build = commands.splitlines()
+    # The stage has already built the tarball.
+    assert release == "tools/release tarball"
+    docker.build_released_image(build, "ratelimit")
+    run("docker tag ratelimit released")
+
+
 def ci_jobs():
     step("Start the node of each job for CI, and run an application's tests against it")
     (github,) = manual_blocks(TESTING, "GitHub Actions", "yaml")
@@ -242,7 +252,8 @@ def single_node_guide():
 def dockerfile_header():
     step("Run the commands at the top of the Dockerfile")
     build, on_loopback, with_token = header_commands(docker.DOCKERFILE)
-    assert [f"{build}\n"] == manual_blocks(INSTALLING, "Container image")
+    assert [f"{build}\n"] == manual_blocks(INSTALLING, "Build the image from a clone")
+    run(build, cwd=ROOT)
     for command, status in [(on_loopback, 200), (with_token, 401)]:
         client = start_daemon("docker-run", command.split())
         wait_until_ready()
@@ -310,10 +321,13 @@ def compose_guide():
     renew_certificates(renew, COMPOSE_PORTS)
     run(status, cwd=ROOT)
 
-    step("Take it down, and bring it up with the commands at the top of the compose file")
+    step("Take it down, and bring it up from the released image, as the compose file's top says")
     run(f"{COMPOSE} down")
+    run("docker tag released ratelimit")
     up_again, wait_again, status_again, print_token_again = header_commands(COMPOSE_FILE)
     run(up_again, cwd=ROOT)
+    node_image = run("docker inspect --format {{.Image}} ratelimit-node-1-1")
+    assert node_image == run("docker image inspect --format {{.Id}} released")
     assert "already initialized" in run(wait_again, cwd=ROOT)
     wait_until_healthy()
     run(status_again, cwd=ROOT)
@@ -330,9 +344,9 @@ def compose_guide():
 
 def test():
     os.environ["no_proxy"] = "*"
-    step("Build the image")
+    step("Start Docker")
     docker.start_engine()
-    docker.build_image()
+    released_image()
     # The tests edit the policies, so the sandbox gets a copy.
     run(["cp", "--archive", ROOT / "config", SCRATCH])
     run(["mount", "--bind", SCRATCH / "config", ROOT / "config"])
@@ -340,8 +354,9 @@ def test():
     ci_jobs()
     quick_start()
     single_node_guide()
-    dockerfile_header()
     bind_mount_that_root_owns()
+    # These two build the image from the clone.
+    dockerfile_header()
     compose_guide()
 
 

@@ -1,10 +1,11 @@
 """A private Docker engine, which builds the shipped Dockerfile without a registry.
 
-The sandbox has no route out, so both base images are stand-ins. Each is a minimal Debian 12, and
-the one for Rust has a `cargo` that only copies the binaries of this build. Everything else in the
-Dockerfile runs as written.
+The sandbox has no route out, so the base images are stand-ins. The released image is built on a
+minimal Debian 12 with nothing added. A build from the clone also gets RocksDB's libraries, and a
+`cargo` that only copies the binaries of this build. Everything else runs as written.
 """
 
+import hashlib
 import json
 import os
 import re
@@ -12,11 +13,11 @@ import shutil
 from pathlib import Path
 
 from support import (
+    PACKAGES,
     PROGRAMS,
     ROOT,
     SCRATCH,
     eventually,
-    manual_blocks,
     run,
     start_daemon,
     succeeds,
@@ -25,6 +26,9 @@ from support import (
 )
 
 DOCKERFILE = ROOT / "config/container/Dockerfile"
+RUST_BASE, DEBIAN_BASE = re.findall(r"^FROM (\S+:\S+)", DOCKERFILE.read_text(), re.MULTILINE)
+# The unpacked tarball of this build.
+RELEASE = SCRATCH / "docker/release"
 
 CARGO_STAND_IN = """#!/bin/sh
 case $* in
@@ -59,39 +63,47 @@ def start_engine():
         "dockerd", ["dockerd", "--config-file", directory / "daemon.json", "--oom-score-adjust=0"]
     )
     eventually("Docker answers", lambda: succeeds(["docker", "info"]))
-    _create_base_images(directory / "stand-ins")
+    unpack_tarball(RELEASE)
+    _create_base_images(RELEASE)
 
 
-def build_image():
-    """Builds the image `ratelimit` with the manual's command. Returns the builder's output."""
-    command = manual_blocks("operations/installing.md", "Container image")[0]
-    return run(command, cwd=ROOT)
+def build_released_image(command, image):
+    """Runs the manual's command that builds `image` from the tarball, and checks its programs."""
+    # The stand-in's copy of RocksDB would hide a library that the image lacks.
+    run(["docker", "tag", "slim", DEBIAN_BASE])
+    run(command.replace("target/packages", str(PACKAGES)), cwd=ROOT)
+    run(["docker", "tag", "slim-with-rocksdb", DEBIAN_BASE])
+
+    for program in ["ratelimitd", "ratelimitctl"]:
+        expected = hashlib.sha256((RELEASE / "bin" / program).read_bytes()).hexdigest()
+        checksum = f"sha256sum $(command -v {program})"
+        output = run(["docker", "run", "--rm", "--entrypoint=sh", image, "-c", checksum])
+        assert expected in output, f"the image's {program} is not the tarball's: {output}"
 
 
 def _create_base_images(context):
     print("The base images are stand-ins, and the image gets prebuilt binaries.", flush=True)
-    rust, debian = re.findall(r"^FROM (\S+:\S+)", DOCKERFILE.read_text(), re.MULTILINE)
-    unpack_tarball(context)
-    # The real build links RocksDB statically. Ours may need it as a shared library.
+    # A real build from the clone links RocksDB statically. Ours may need it as a shared library.
     (context / "lib/ratelimit").mkdir(exist_ok=True)
 
-    run(["docker", "import", PROGRAMS / "docker/slim.tar", "slim"])
+    path = "ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+    run(["docker", "import", "--change", path, PROGRAMS / "docker/slim.tar", "slim"])
     debian_stand_in = """
         FROM slim
-        ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
         COPY lib/ratelimit /usr/lib/ratelimit
         RUN echo /usr/lib/ratelimit >/etc/ld.so.conf.d/00-ratelimit.conf && ldconfig
     """
-    run(["docker", "build", "--tag", debian, "--file", "-", context], input=debian_stand_in)
+    tags = ["--tag", "slim-with-rocksdb", "--tag", DEBIAN_BASE]
+    run(["docker", "build", *tags, "--file", "-", context], input=debian_stand_in)
 
     _collect_build_programs(context / "programs")
     rust_stand_in = f"""
-        FROM {debian}
+        FROM {DEBIAN_BASE}
         COPY bin /prebuilt
         COPY programs /usr/local/bin
         RUN mv -n /usr/local/bin/lib* /usr/local/lib && ldconfig
     """
-    run(["docker", "build", "--tag", rust, "--file", "-", context], input=rust_stand_in)
+    run(["docker", "build", "--tag", RUST_BASE, "--file", "-", context], input=rust_stand_in)
 
 
 def _collect_build_programs(directory):

@@ -193,7 +193,7 @@ def set_up():
     step("Build the image")
     build_and_push = manual("Install")[0]
     build, image = re.fullmatch(r"(.*)\ndocker push (\S+)\n", build_and_push).groups()
-    run(build, cwd=ROOT)
+    docker.build_released_image(build, image)
     kubernetes_cluster.push_image(image)
     enter_clone()
 
