@@ -213,7 +213,8 @@ def assert_quotas_are_used_up(machine):
         assert json.loads(result.stdout)["allowed"] is False, result.stdout
 
 
-def assert_needs_token(caller, check_with_token):
+def assert_needs_token(caller):
+    [check_with_token] = manual_blocks(SINGLE_NODE, "Check a key with the token")
     assert_contains(caller.run(check_with_token), "HTTP/1.1 200")
     anonymous = caller.run("curl -i 'http://limits-1.example:7480/v1/check/api?key=user-42'")
     assert_contains(anonymous, "HTTP/1.1 401")
@@ -221,12 +222,12 @@ def assert_needs_token(caller, check_with_token):
 
 def accept_http(node, caller):
     step("accepting HTTP from other machines")
-    generate, configure, check = manual_blocks(INSTALLING, "Accept HTTP from other machines")
+    generate, configure = manual_blocks(SINGLE_NODE, "Open HTTP for the service")
     node.run(generate)
     caller.receive(node.home / "client.token")
     node.run(configure)
     node.wait_until_healthy()
-    assert_needs_token(caller, check)
+    assert_needs_token(caller)
 
 
 def renew_certificate(node, commands):
@@ -256,7 +257,7 @@ def follow_single_node_guide(node, caller):
     assert node.attempt("sudo systemctl start ratelimitd").returncode != 0
     assert_contains(node.journal(), "is empty")
     node.run("sudo systemctl stop ratelimitd")
-    start, check = manual_blocks(INSTALLING, "A single node")
+    start, check = manual_blocks(SINGLE_NODE, "Start the service")
     node.run(start)
     assert_contains(node.run(check), "HTTP/1.1 200")
     assert_contains(node.service("StatusText"), "serving on 127.0.0.1:7400")
@@ -267,7 +268,7 @@ def follow_single_node_guide(node, caller):
     accept_http(node, caller)
 
     step("accepting QUIC from other machines")
-    configure, issue, check = manual_blocks(INSTALLING, "Accept QUIC from other machines")
+    configure, issue, check = manual_blocks(SINGLE_NODE, "Open QUIC for the service")
     node.run(configure)
     node.run(issue)
     # The user must be able to copy what sudo has created.
@@ -376,16 +377,16 @@ def follow_wheel_guide(caller):
         assert node.wait(TIMEOUT_S) == 0
 
     step("running `ratelimitd start`")
-    start, check = manual_blocks(SINGLE_NODE, "Running a single node")
+    start, check = manual_blocks(SINGLE_NODE, "Start a node in a terminal")
     with running(start):
         assert_contains(paste(check), "HTTP/1.1 200")
 
-    start, check_with_token = manual_blocks(SINGLE_NODE, "Accept HTTP from other machines")
+    [start] = manual_blocks(SINGLE_NODE, "Open HTTP in a terminal")
     with running(start):
         caller.receive(home / "data/client.token")
-        assert_needs_token(caller, check_with_token)
+        assert_needs_token(caller)
 
-    [start] = manual_blocks(SINGLE_NODE, "Accept QUIC from other machines")
+    [start] = manual_blocks(SINGLE_NODE, "Open QUIC in a terminal")
     [renew] = manual_blocks(CERTIFICATES, "A node of `ratelimitd start`")
     with running(start) as node:
         paste(renew)
@@ -397,8 +398,8 @@ def follow_wheel_guide(caller):
         caller.receive(home / "data/certs")
         caller.run("ratelimitctl check api user-42 --endpoints limits-1.example:7400 --certs certs")
 
-    [settings] = manual_blocks(SINGLE_NODE, "Run it as a service", "toml")
-    [serve] = manual_blocks(SINGLE_NODE, "Run it as a service")
+    [settings] = manual_blocks(SINGLE_NODE, "Switch from `start` to `serve`", "toml")
+    [serve] = manual_blocks(SINGLE_NODE, "Switch from `start` to `serve`")
     (home / "node.toml").write_text(settings)
     with running(serve):
         paste("ratelimitctl status")
