@@ -1,5 +1,5 @@
 # Builds every package from a tag, and attaches them to a draft release. It uploads nothing to a
-# registry. See src/docs/internals/publishing.md.
+# registry. See .github/PUBLISHING.md.
 name: Release
 
 on:
