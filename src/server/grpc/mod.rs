@@ -1,6 +1,7 @@
 //! The gRPC services: Envoy's rate limit service, which also has a JSON form, and `grpc.health.v1`.
 //!
-//! They form an axum router that is merged into the HTTP listener's.
+//! They form an axum router that is merged into the HTTP listener's. Envoy's calls over gRPC go past
+//! that router, to an [`EnvoyEndpoint`].
 
 mod call;
 pub(crate) mod envoy;
@@ -17,9 +18,10 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, BodyDataStream, HttpBody as _};
-use axum::extract::Request;
-use axum::middleware::{from_fn_with_state, map_request};
+use axum::extract::{Request, State};
+use axum::middleware::{from_fn_with_state, map_request_with_state};
 use axum::response::Response;
+use axum::routing::post;
 use bytes::Bytes;
 use futures_util::stream::{Stream, StreamExt as _};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, WWW_AUTHENTICATE};
@@ -32,8 +34,9 @@ use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 
 use self::call::MAX_MESSAGE_BYTES;
-use self::envoy::EnvoyService;
+use self::envoy::{Encoding, EnvoyService, GRPC_PATH};
 pub(crate) use self::envoy::{EnvoyCounters, describe, is_envoy_call, refuse_as_overloaded};
+use self::failures::Failures;
 use self::gateway::gateway_error;
 use self::health::HealthService;
 pub(crate) use self::health::{ReadyState, ReadyWatch};
@@ -68,50 +71,95 @@ pub(crate) struct GrpcSetup {
     pub(crate) max_watch: Duration,
 }
 
-/// Builds the router. It has no fallback, so that it can be merged into one that does.
-pub(crate) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
-    let failures = Arc::clone(&setup.envoy.failures);
+/// Builds the router, and the endpoint to which Envoy's calls can go directly. The router has no
+/// fallback, so that it can be merged into one that does.
+pub(crate) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> (Router, Arc<EnvoyEndpoint>) {
+    let guard = Arc::new(Guard {
+        auth: setup.auth,
+        limiter: MessageLimiter::new(setup.message_timeout),
+        failures: Arc::clone(&setup.envoy.failures),
+    });
     let envoy = EnvoyService::new(dispatcher.for_frontend(Frontend::Envoy), setup.envoy);
     let envoy = Arc::new(envoy);
     let envoy_json = envoy::json_routes(Arc::clone(&envoy), setup.ready.clone());
-    let envoy_grpc = envoy::grpc_routes(Arc::clone(&envoy));
+    let endpoint = Arc::new(EnvoyEndpoint {
+        guard: Arc::clone(&guard),
+        service: Arc::clone(&envoy),
+    });
     let health = HealthService {
         ready: setup.ready,
         max_watch: setup.max_watch,
     };
     let health = HealthServer::new(health).max_decoding_message_size(MAX_HEALTH_MESSAGE_BYTES);
 
-    let limiter = Arc::new(MessageLimiter::new(setup.message_timeout));
-    let guard = map_request(move |mut request: Request| {
-        let limiter = Arc::clone(&limiter);
-        let failures = Arc::clone(&failures);
-        let authenticated = authenticate(&setup.auth, &mut request);
-        async move {
-            // Prevents cross-site request forgery. These routes accept a POST of any content type,
-            // which a browser sends for any web page without a preflight, but always with an
-            // `Origin` header.
-            if request.method() == Method::POST && request.headers().contains_key(ORIGIN) {
-                let status = Status::permission_denied(
-                    "requests from web pages are not allowed; remove the Origin header",
-                );
-                failures.record_error(&status);
-                return Err(gateway_error(StatusCode::FORBIDDEN, &status));
-            }
-            if let Err(error) = authenticated {
-                let status = Status::from(error);
-                failures.record_error(&status);
-                return Err(unauthenticated(&request, status));
-            }
-            Ok(limiter.limit(request))
-        }
-    });
-
-    // `Routes::default()` would add a fallback.
-    Routes::from(envoy_json.merge(envoy_grpc))
+    let admit = async |State(guard): State<Arc<Guard>>, request: Request| guard.admit(request);
+    let call = async |State(endpoint): State<Arc<EnvoyEndpoint>>, request: Request| {
+        endpoint.call(request).await
+    };
+    // `Routes::default()` would add a fallback. A `route_layer` covers only the routes before it.
+    let router = Routes::from(envoy_json)
         .add_service(health)
         .into_axum_router()
-        .route_layer(guard)
-        .route_layer(from_fn_with_state(envoy, envoy::refuse_after_panic))
+        .route_layer(map_request_with_state(guard, admit))
+        .route_layer(from_fn_with_state(envoy, envoy::refuse_json_after_panic))
+        .route(GRPC_PATH, post(call).with_state(Arc::clone(&endpoint)));
+    (router, endpoint)
+}
+
+/// Envoy's `ShouldRateLimit` over gRPC. It guards itself, so its calls need no router and no
+/// middleware, each of which allocates for every call.
+#[derive(Debug)]
+pub(crate) struct EnvoyEndpoint {
+    guard: Arc<Guard>,
+    service: Arc<EnvoyService>,
+}
+
+impl EnvoyEndpoint {
+    pub(crate) fn serves<B>(request: &http::Request<B>) -> bool {
+        request.method() == Method::POST && request.uri().path() == GRPC_PATH
+    }
+
+    pub(crate) async fn call(&self, request: Request) -> Response {
+        let call = Box::pin(async {
+            match self.guard.admit(request) {
+                Ok(request) => envoy::should_rate_limit(&self.service, request).await,
+                Err(refusal) => refusal,
+            }
+        });
+        envoy::refuse_after_panic(&self.service, Encoding::Grpc, call).await
+    }
+}
+
+/// What every request passes before its handler.
+#[derive(Debug)]
+struct Guard {
+    auth: Authenticator,
+    limiter: MessageLimiter,
+    failures: Arc<Failures>,
+}
+
+impl Guard {
+    /// Returns the request with its caller and a limited body, or the response that refuses it.
+    #[expect(clippy::result_large_err, reason = "a request is larger still")]
+    fn admit(&self, mut request: Request) -> Result<Request, Response> {
+        let authenticated = authenticate(&self.auth, &mut request);
+        // Prevents cross-site request forgery. These routes accept a POST of any content type,
+        // which a browser sends for any web page without a preflight, but always with an `Origin`
+        // header.
+        if request.method() == Method::POST && request.headers().contains_key(ORIGIN) {
+            let status = Status::permission_denied(
+                "requests from web pages are not allowed; remove the Origin header",
+            );
+            self.failures.record_error(&status);
+            return Err(gateway_error(StatusCode::FORBIDDEN, &status));
+        }
+        if let Err(error) = authenticated {
+            let status = Status::from(error);
+            self.failures.record_error(&status);
+            return Err(unauthenticated(&request, status));
+        }
+        Ok(self.limiter.limit(request))
+    }
 }
 
 /// Stores the request's [`Caller`](super::auth::Caller) in its extensions, unless it is a health

@@ -60,7 +60,7 @@ use self::problem::{ApiError, HttpCounters, Problem};
 use self::request::{HttpLimits, MAX_TIMEOUT, truncate};
 use self::response::ResponseRenderer;
 use self::routes::{RouteTable, Routes};
-use self::service::HttpService;
+use self::service::{CheckHandlers, HttpService};
 use self::streams::StreamLimiter;
 use super::admission::preauth::{self, PreAuth};
 use super::auth::Authenticator;
@@ -208,10 +208,12 @@ impl HttpFrontend {
                 self.auth.clone(),
                 dispatcher.clone(),
             );
-            let server = |router, api| {
+            let (grpc_routes, envoy) = grpc::routes(dispatcher, grpc_setup);
+            let checks = CheckHandlers { api, envoy };
+            let server = |router, checks| {
                 let counters = Arc::clone(&self.counters);
                 HyperServer::new(
-                    HttpService::new(router, api),
+                    HttpService::new(router, checks),
                     self.limits,
                     dispatcher.clone(),
                     Arc::clone(&streams),
@@ -219,10 +221,7 @@ impl HttpFrontend {
                 )
             };
             Services {
-                main: server(
-                    router(main, grpc::routes(dispatcher, grpc_setup)),
-                    Some(api),
-                ),
+                main: server(router(main, grpc_routes), Some(checks)),
                 probes: server(router(probes, Router::new()), None),
             }
         })

@@ -12,31 +12,42 @@ use hyper_util::service::TowerToHyperService;
 
 use super::api::RestApi;
 use super::api::checks::CheckOperation;
+use crate::grpc::EnvoyEndpoint;
 
 /// Everything that one listener serves.
 #[derive(Debug, Clone)]
 pub(super) struct HttpService {
     router: TowerToHyperService<Router>,
     /// `None` on the probe listener.
-    api: Option<Arc<RestApi>>,
+    checks: Option<CheckHandlers>,
+}
+
+/// The handlers that checks reach without the router.
+#[derive(Debug, Clone)]
+pub(super) struct CheckHandlers {
+    pub(super) api: Arc<RestApi>,
+    pub(super) envoy: Arc<EnvoyEndpoint>,
 }
 
 impl HttpService {
-    pub(super) fn new(router: Router, api: Option<Arc<RestApi>>) -> Self {
+    pub(super) fn new(router: Router, checks: Option<CheckHandlers>) -> Self {
         let router = TowerToHyperService::new(router);
-        Self { router, api }
+        Self { router, checks }
     }
 
     pub(super) const fn is_for_probes(&self) -> bool {
-        self.api.is_none()
+        self.checks.is_none()
     }
 
     pub(super) async fn call(&self, request: Request<Incoming>) -> Response {
-        if let Some(api) = &self.api
-            && let Some(operation) = CheckOperation::of(&request)
-        {
-            let result = operation.run(api, request.map(Body::new)).await;
-            return result.into_response();
+        if let Some(CheckHandlers { api, envoy }) = &self.checks {
+            if let Some(operation) = CheckOperation::of(&request) {
+                let result = operation.run(api, request.map(Body::new)).await;
+                return result.into_response();
+            }
+            if EnvoyEndpoint::serves(&request) {
+                return envoy.call(request.map(Body::new)).await;
+            }
         }
         let Ok(response) = self.router.call(request).await;
         response

@@ -50,8 +50,8 @@ pub(super) use self::json::json_routes;
 use self::messages::{
     RateLimitDescriptor, RateLimitOverride, RateLimitRequest, RateLimitResponse, Unit,
 };
-pub(super) use self::proto::grpc_routes;
-pub(super) use self::refusal::refuse_after_panic;
+pub(super) use self::proto::{GRPC_PATH, should_rate_limit};
+pub(super) use self::refusal::{Encoding, refuse_after_panic, refuse_json_after_panic};
 pub(crate) use self::refusal::{is_envoy_call, refuse_as_overloaded};
 use self::response::{
     DAY_MS, DescriptorOutcome, build_refusal, build_response, is_degraded, is_over_limit,

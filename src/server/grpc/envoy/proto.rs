@@ -5,9 +5,7 @@
 
 use std::sync::Arc;
 
-use axum::Router;
-use axum::extract::State;
-use axum::routing::post;
+use axum::body::Body;
 use prost::Message;
 use tonic::codegen::BoxFuture;
 use tonic::server::ClientStreamingService;
@@ -21,23 +19,20 @@ use crate::auth::Caller;
 use crate::frontend::long_key::escape_invalid_utf8;
 use crate::grpc::call::{codec, read_message};
 
-pub(super) const PATH: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
+pub(in crate::grpc) const GRPC_PATH: &str =
+    "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 
-pub(in crate::grpc) fn grpc_routes(service: Arc<EnvoyService>) -> Router {
-    Router::new().route(PATH, post(should_rate_limit).with_state(service))
-}
-
-async fn should_rate_limit(
-    State(service): State<Arc<EnvoyService>>,
+pub(in crate::grpc) async fn should_rate_limit(
+    service: &Arc<EnvoyService>,
     request: axum::extract::Request,
-) -> http::Response<tonic::body::Body> {
+) -> axum::response::Response {
     let caller = Caller::of(request.extensions());
     if let Err(status) = service.require_http2(request.version(), caller) {
         return status.into_http();
     }
+    let handler = ShouldRateLimit(Arc::clone(service));
     let mut grpc = codec::<RateLimitResponse, RawRequest>();
-    grpc.client_streaming(ShouldRateLimit(service), request)
-        .await
+    grpc.client_streaming(handler, request).await.map(Body::new)
 }
 
 struct ShouldRateLimit(Arc<EnvoyService>);

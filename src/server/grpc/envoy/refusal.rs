@@ -20,7 +20,7 @@ use crate::grpc::call::{codec, to_status};
 
 /// How a call is encoded.
 #[derive(Debug, Clone, Copy)]
-enum Encoding {
+pub(in crate::grpc) enum Encoding {
     Grpc,
     Json,
 }
@@ -29,7 +29,7 @@ impl Encoding {
     /// Returns `None` if the path is not that of an Envoy call.
     fn of(path: &str) -> Option<Self> {
         match path {
-            proto::PATH => Some(Self::Grpc),
+            proto::GRPC_PATH => Some(Self::Grpc),
             json::JSON_PATH => Some(Self::Json),
             _ => None,
         }
@@ -54,20 +54,29 @@ pub(crate) async fn refuse_as_overloaded(path: &str) -> Option<Response> {
     Some(encoding.respond(refusal).await)
 }
 
-/// A middleware. It must be the outermost one, so that it covers authentication too.
+/// Runs `call`, which must include authentication.
 pub(in crate::grpc) async fn refuse_after_panic(
-    State(service): State<Arc<EnvoyService>>,
-    request: Request,
-    next: Next,
+    service: &EnvoyService,
+    encoding: Encoding,
+    call: impl Future<Output = Response> + Unpin,
 ) -> Response {
-    let Some(encoding) = Encoding::of(request.uri().path()) else {
-        return next.run(request).await;
-    };
-    let refusal = match Contained::new(Box::pin(next.run(request))).await {
+    let refusal = match Contained::new(call).await {
         Ok(response) => return response,
         Err(panicked) => service.refuse(0, &to_status(&panicked.into())),
     };
     encoding.respond(refusal).await
+}
+
+/// [`refuse_after_panic`] as a middleware, which must be the outermost one.
+pub(in crate::grpc) async fn refuse_json_after_panic(
+    State(service): State<Arc<EnvoyService>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if request.uri().path() != json::JSON_PATH {
+        return next.run(request).await;
+    }
+    refuse_after_panic(&service, Encoding::Json, Box::pin(next.run(request))).await
 }
 
 /// tonic encodes a message only as the response to a call, so this makes an empty one.

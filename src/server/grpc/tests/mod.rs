@@ -57,7 +57,7 @@ impl TestNode {
             max_watch: Duration::MAX,
             message_timeout: Duration::from_secs(60),
         };
-        let router = routes(node.node().dispatcher(), setup);
+        let (router, _) = routes(node.node().dispatcher(), setup);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let running = tokio::spawn(serve(listener, router.clone()));
@@ -86,7 +86,8 @@ impl TestNode {
             max_watch: Duration::MAX,
             message_timeout,
         };
-        routes(self.node.node().dispatcher(), setup)
+        let (router, _) = routes(self.node.node().dispatcher(), setup);
+        router
     }
 
     pub(super) fn dispatcher(&self) -> &Dispatcher {
