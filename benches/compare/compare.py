@@ -1,4 +1,4 @@
-"""Compares this rate limiter with Redis, ThrottleCrab and Gubernator, in alternating rounds.
+"""Compares this rate limiter with Redis, envoyproxy/ratelimit, ThrottleCrab and Gubernator.
 
 Writes a page of results for the suite, and the raw data to target/bench/SUITE.json.
 See src/docs/reference/benchmarks.md for the method.
@@ -19,24 +19,25 @@ import chart
 import install
 import tables
 from harness import (
-    PROGRAMS, RAW_RESULTS, ROOT, BenchError, describe_build, describe_machine, release_binaries,
+    PROGRAMS, RAW_RESULTS, ROOT, BenchError, describe_setup, release_binaries,
     run, write_raw_results,
 )  # fmt: skip
 from workloads import SUITES, with_baseline
 
 ALTERNATIVES = {
     "redis": install.redis,
+    "envoy-ratelimit": install.envoy_ratelimit,
     "throttlecrab": install.throttlecrab,
     "gubernator": install.gubernator,
 }
 GENERATORS = {
     "loadgen": install.load_generator,
+    "flood": install.flood_generator,
     "python": install.python_generator,
     "typescript": install.typescript_generator,
     "go": install.go_generator,
 }
 DEFAULT_ROUNDS = 3
-TIME_BUDGET_SECONDS = 8 * 60
 
 
 def parse_arguments():
@@ -54,7 +55,7 @@ def parse_arguments():
         help="where the alternatives are installed; default: target/bench-programs")
     for name in ALTERNATIVES:
         add(f"--{name}", **path, metavar="PATH", help=f"use this {name} server")
-    add("--rounds", type=int, metavar="N", help="default: 3, or as many as fit in 8 minutes")
+    add("--rounds", type=int, metavar="N", help="default: 3")
     add("--seconds", type=float, metavar="S", help="length of each measurement; default: 2, or 4 for replicas")
     names = [workload.name for suite in SUITES.values() for workload in suite.workloads]
     add("--only", nargs="+", choices=names, metavar="WORKLOAD", help="some of: %(choices)s")
@@ -73,14 +74,18 @@ def parse_arguments():
     is_partial = arguments.quick or arguments.only or arguments.baseline
     arguments.out = arguments.out or ROOT / ("target/bench" if is_partial else "benches/results")
     arguments.seconds = arguments.seconds or (0.5 if arguments.quick else suite.seconds)
-    arguments.rounds = arguments.rounds or (1 if arguments.quick else None)
+    arguments.rounds = arguments.rounds or (1 if arguments.quick else DEFAULT_ROUNDS)
     return arguments
+
+
+def programs_of(system):
+    return {system.program, system.generator, *system.other_programs}
 
 
 def install_program(name, arguments):
     if name in GENERATORS:
         return GENERATORS[name](arguments.programs)
-    path = getattr(arguments, name) or ALTERNATIVES[name](arguments.programs)
+    path = getattr(arguments, name.replace("-", "_")) or ALTERNATIVES[name](arguments.programs)
     if not os.access(path, os.X_OK):
         raise BenchError(f"{path} is not an executable file")
     return path
@@ -97,7 +102,7 @@ def find_programs(arguments):
             raise BenchError(f"{path} does not exist")
 
     systems = [system for workload in arguments.workloads for system in workload.systems]
-    needed = {name for system in systems for name in (system.program, system.generator)}
+    needed = {name for system in systems for name in programs_of(system)}
     missing = {}
     for name in sorted(needed - programs.keys()):
         try:
@@ -111,7 +116,7 @@ def find_programs(arguments):
 def version(program):
     """Returns the version that Go or Cargo recorded, or else that from `--version`."""
     # Gubernator ignores `--version` and starts.
-    recorded = rb"\nmod\t\S+\tv(\d+\.\d+\.\d+)|throttlecrab(?:-server)?-(\d+\.\d+\.\d+)"
+    recorded = rb"\nmod\t\S+\tv(\d+\.\d+\.\d+\S*)|throttlecrab(?:-server)?-(\d+\.\d+\.\d+)"
     if match := re.search(recorded, program.read_bytes()):
         return (match[1] or match[2]).decode()
     with contextlib.suppress(BenchError):
@@ -123,14 +128,10 @@ def version(program):
 def describe_run(arguments, programs, missing):
     servers = ["ratelimitd", "baseline", *ALTERNATIVES]
     versions = {name: version(programs[name]) for name in servers if name in programs}
-    with contextlib.suppress(BenchError):
-        commit = run("git", "describe", "--always", "--dirty", cwd=programs["ratelimitd"].parent)
-        versions["ratelimitd"] += f" ({commit.strip()})"
     return {
         "suite": arguments.suite,
         "date": datetime.date.today().isoformat(),
-        "machine": describe_machine(),
-        "build": describe_build(programs["ratelimitd"].parent),
+        "setup": describe_setup(programs["ratelimitd"].parent),
         "versions": versions,
         "missing": missing,
         "seconds": arguments.seconds,
@@ -143,7 +144,7 @@ def describe_run(arguments, programs, missing):
 def run_round(arguments, programs, results):
     number = results["rounds"] + 1
     for workload in arguments.workloads:
-        systems = [s for s in workload.systems if s.program in programs and s.generator in programs]
+        systems = [s for s in workload.systems if programs_of(s) <= programs.keys()]
         reports = results["workloads"].setdefault(workload.name, {s.name: [] for s in systems})
         for system in systems if number % 2 else reversed(systems):
             try:
@@ -176,15 +177,13 @@ def main():
     results = describe_run(arguments, programs, missing)
     arguments.out.mkdir(parents=True, exist_ok=True)
     start = time.monotonic()
-    for rounds in range(1, (arguments.rounds or DEFAULT_ROUNDS) + 1):
+    for _ in range(arguments.rounds):
         run_round(arguments, programs, results)
         write_raw_results(raw_name, results)
         render(results, arguments.out)
-        elapsed = time.monotonic() - start
-        if not arguments.rounds and elapsed / rounds * (rounds + 1) > TIME_BUDGET_SECONDS:
-            break
+    elapsed = time.monotonic() - start
     print(tables.render(results))
-    print(f"wrote {arguments.out}; rounds: {rounds}, in {elapsed:.0f} s", file=sys.stderr)
+    print(f"wrote {arguments.out} in {elapsed:.0f} s", file=sys.stderr)
 
 
 if __name__ == "__main__":

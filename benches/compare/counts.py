@@ -10,7 +10,12 @@ import subprocess
 from harness import loopback_traffic
 
 # The fields that `measure` adds to a report, and their headings.
-COUNTS = {"packets": "packets", "system_calls": "system calls", "log_writes": "log writes"}
+COUNTS = {
+    "packets": "packets",
+    "network_bytes": "network bytes",
+    "system_calls": "system calls",
+    "log_writes": "log writes",
+}
 
 
 @contextlib.contextmanager
@@ -44,8 +49,10 @@ def measure(server, generate):
     ):
         before = loopback_traffic()
         report = generate()
+        after = loopback_traffic()
         totals = {
-            "packets": loopback_traffic().packets - before.packets,
+            "packets": after.packets - before.packets,
+            "network_bytes": after.bytes - before.bytes,
             "system_calls": system_calls(),
             "log_writes": log_writes(),
         }

@@ -1,5 +1,5 @@
-//! The load generator of `tools/bench overload` for HTTP/1, gRPC, RESP and nginx. It is compiled with
-//! plain `rustc`, and runs only on Linux.
+//! The load generator of `tools/bench overload` for HTTP/1, gRPC, RESP and nginx, and that of
+//! `tools/bench replicas` for gRPC. It is compiled with plain `rustc`, and runs only on Linux.
 //!
 //! Like a proxy, it opens another connection whenever all are full, so its schedule does not wait
 //! for responses. Arguments are `name=value`; see [`Options`]. `overload.py` describes the output.
@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::c_int;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{SocketAddrV4, TcpStream};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
 use std::os::fd::FromRawFd;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
@@ -18,6 +18,9 @@ const HTTP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// As in `config/envoy.yaml`.
 const GRPC_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The policy that stands for the descriptors of `config/envoy.yaml`: an address and an API key.
+const RECIPE: &str = "envoy-recipe";
 
 const AF_INET: u16 = 2;
 const NONBLOCKING_STREAM: c_int = 1 | 0o4000;
@@ -94,6 +97,7 @@ struct Options {
     protocol: Protocol,
     /// Separated by commas. Checks go to these addresses in turn.
     addresses: Vec<SocketAddrV4>,
+    /// Over gRPC, this is the name of the descriptor's entry, or [`RECIPE`].
     policy: String,
     keys: usize,
     /// Checks per second, or 0 to keep `in_flight` checks in flight instead.
@@ -141,6 +145,23 @@ fn write_frame(output: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: 
 /// A field of a Protocol Buffers message, with fewer than 128 bytes.
 fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
     [&[number << 3 | 2, bytes.len() as u8], bytes].concat()
+}
+
+/// A `RateLimitRequest` for the key with this number.
+fn grpc_message(policy: &str, key: usize) -> Vec<u8> {
+    let descriptor = |name: &str, value: String| {
+        let entry = [field(1, name.as_bytes()), field(2, value.as_bytes())].concat();
+        field(2, &field(1, &entry))
+    };
+    let mut message = field(1, b"edge");
+    if policy == RECIPE {
+        let address = Ipv4Addr::from(10 << 24 | key as u32);
+        message.extend(descriptor("remote_address", address.to_string()));
+        message.extend(descriptor("api_key", format!("key-{key}")));
+    } else {
+        message.extend(descriptor(policy, format!("key-{key}")));
+    }
+    message
 }
 
 /// The first call of a connection adds its headers to HPACK's table, and later ones refer to them.
@@ -295,7 +316,7 @@ impl Connection {
         self.in_flight.len() >= self.protocol.checks_per_connection()
     }
 
-    fn queue(&mut self, policy: &str, key: &str, now: Instant) -> io::Result<()> {
+    fn queue(&mut self, policy: &str, key: usize, now: Instant) -> io::Result<()> {
         let stream = self.next_stream;
         self.next_stream += 2;
         self.in_flight.insert(stream, now);
@@ -303,17 +324,16 @@ impl Connection {
         let output = &mut self.output;
         match self.protocol {
             Protocol::Http => {
-                write!(output, "GET /v1/check/{policy}?key={key} HTTP/1.1\r\n")?;
+                write!(output, "GET /v1/check/{policy}?key=key-{key} HTTP/1.1\r\n")?;
                 write!(output, "Host: limiter\r\n\r\n")
             }
             Protocol::Proxy => {
                 write!(output, "GET / HTTP/1.1\r\nHost: {policy}\r\n")?;
-                write!(output, "X-Api-Key: {key}\r\n\r\n")
+                write!(output, "X-Api-Key: key-{key}\r\n\r\n")
             }
-            Protocol::Resp => write!(output, "RATELIMIT {policy} {key}\r\n"),
+            Protocol::Resp => write!(output, "RATELIMIT {policy} key-{key}\r\n"),
             Protocol::Grpc => {
-                let entry = [field(1, policy.as_bytes()), field(2, key.as_bytes())].concat();
-                let message = [field(1, b"edge"), field(2, &field(1, &entry))].concat();
+                let message = grpc_message(policy, key);
                 let body = [&[0, 0, 0, 0, message.len() as u8], &message[..]].concat();
                 let headers = grpc_headers(stream == 1);
                 write_frame(output, HEADERS, END_HEADERS, stream, &headers);
@@ -467,9 +487,9 @@ impl Generator {
                 continue;
             };
             // A prime scatters the keys.
-            let key = format!("key-{}", self.started * 7919 % self.options.keys);
+            let key = self.started * 7919 % self.options.keys;
             let connection = &mut self.connections[index];
-            connection.queue(&self.options.policy, &key, now)?;
+            connection.queue(&self.options.policy, key, now)?;
             if !connection.is_full() {
                 self.pools[node].push(index);
             }

@@ -19,6 +19,8 @@ ROOT = Path(__file__).resolve().parents[2]
 RAW_RESULTS = ROOT / "target/bench"
 PROGRAMS = ROOT / "target/bench-programs"
 HOST = "127.0.0.1"
+# What a node starts on a machine with five cores or more.
+MOST_DEFAULT_WORKERS = 4
 
 
 class BenchError(Exception):
@@ -44,7 +46,9 @@ def release_binaries(directory=None):
         return Path(directory).resolve()
     subprocess.run([ROOT / "tools/setup"], check=True)
     subprocess.run(["cargo", "build", "--locked", "--release", "--bins"], cwd=ROOT, check=True)
-    return ROOT / "target/release"
+    binaries = ROOT / "target/release"
+    (binaries / "commit").write_text(run(ROOT / "tools/internal/describe-commit"))
+    return binaries
 
 
 def describe_build(binaries):
@@ -54,6 +58,23 @@ def describe_build(binaries):
         "pgo": "that of the packages, with link-time and profile-guided optimisation",
     }
     return builds.get(binaries.name, f"the programs in the directory `{binaries.name}`")
+
+
+def describe_setup(binaries, workers=None):
+    """Returns the lines of Markdown that say what a result was measured on. Every result has them."""
+    commit_file = binaries / "commit"
+    commit = commit_file.read_text().strip() if commit_file.exists() else "unknown"
+    return (
+        f"- Commit: {commit}.\n"
+        f"- Build: {describe_build(binaries)}.\n"
+        f"- Workers per node: {workers or default_workers()}.\n"
+        f"- Machine: {describe_machine()}, shared by the servers and the load."
+    )
+
+
+def default_workers():
+    """Returns how many workers a node starts on the cores that this process may use."""
+    return max(1, min(MOST_DEFAULT_WORKERS, len(os.sched_getaffinity(0)) - 1))
 
 
 def write_raw_results(name, results):
@@ -224,6 +245,8 @@ class Cluster(Server):
 
     # The nodes are spread over these.
     hosts = [HOST]
+    # `None` leaves it to the nodes.
+    workers = None
 
     def __init__(self, binaries, nodes=1, replicas=1, limit="100/min", options=(), settings=""):
         self.binaries = Path(binaries)
@@ -270,6 +293,7 @@ class Cluster(Server):
             *("--listen", self.addresses[index], "--resp", self.resp_addresses[index]),
             *("--http", self.http_addresses[index]),
             *("--replicas", self.replicas, "--log-level", "warn", *options),
+            *(("--workers", self.workers) if self.workers else ()),
         )
 
     def run_ctl(self, *arguments, timeout=120):

@@ -12,6 +12,8 @@ from harness import ROOT, BenchError, run
 
 REDIS_VERSION = "8.8"
 THROTTLECRAB_VERSION = "0.4.40"
+# The module's tags stop in 2020, so this names a commit.
+ENVOY_RATELIMIT_VERSION = "v1.4.1-0.20260122083618-3fb702589d36"
 SDKS = ROOT / "src/sdk"
 SDK_GENERATORS = ["python/benchmark.py", "typescript/bench/cpu.js", "go/bench/main.go", "go/bench/flood.go"]
 
@@ -46,6 +48,16 @@ def throttlecrab(directory):
     return program
 
 
+def envoy_ratelimit(directory):
+    program = directory / "envoy-ratelimit/service_cmd"
+    if not program.exists():
+        print(f"compiling envoyproxy/ratelimit {ENVOY_RATELIMIT_VERSION}", file=sys.stderr)
+        package = f"github.com/envoyproxy/ratelimit/src/service_cmd@{ENVOY_RATELIMIT_VERSION}"
+        environment = os.environ | {"CGO_ENABLED": "0", "GOBIN": str(program.parent)}
+        run("go", "install", package, env=environment)
+    return program
+
+
 def gubernator(_directory):
     raise BenchError("pass its binary with --gubernator PATH")
 
@@ -57,6 +69,10 @@ def load_generator(directory, name="loadgen"):
         directory.mkdir(parents=True, exist_ok=True)
         run("rustc", "-O", "--edition", "2024", "-o", program, source, cwd=ROOT)
     return [program]
+
+
+def flood_generator(directory):
+    return load_generator(directory, "flood")
 
 
 def copy_sdks(sources, directory):

@@ -4,7 +4,7 @@ import contextlib
 import http.client
 import json
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from counts import count_events
@@ -67,6 +67,9 @@ class System(Server):
     `program` and `generator` name the entries of `programs` that run its server and its load.
     `definition`, `durability` and `transport` describe it in the results.
     """
+
+    # The names of further programs that its server needs.
+    other_programs = ()
 
     def warm_up(self, load, seconds):
         self.generate(load, seconds / 4)
@@ -162,6 +165,13 @@ class ThreeReplicas(Quic):
     replicas = 3
 
 
+class FewQuicClients(ThreeReplicas):
+    """At a light load, the handshakes of many new clients would be much of the nodes' work."""
+
+    def generate(self, load, seconds):
+        return super().generate(replace(load, connections=6), seconds)
+
+
 class RedisPort(Quic, TcpSystem):
     name = "ratelimitd, Redis port"
     transport = TcpSystem.transport
@@ -228,6 +238,9 @@ class Redis(TcpSystem):
             *options,
         )
 
+    def count_keys(self):
+        return int(RespConnection(self.address).call(encode_command("DBSIZE")))
+
     @contextlib.contextmanager
     def count_log_writes(self):
         """Yields a function that returns how often the append-only files were written, or None."""
@@ -236,6 +249,8 @@ class Redis(TcpSystem):
             for pid in self.pids:
                 files = Path(f"/proc/{pid}/fd").iterdir()
                 log = next((file.name for file in files if file.resolve().suffix == ".aof"), None)
+                if log is None:
+                    continue
                 writes = count_events([pid], "syscalls:sys_enter_write", "--filter", f"fd == {log}")
                 counters.append(stack.enter_context(writes))
 

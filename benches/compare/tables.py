@@ -10,10 +10,16 @@ UNITS = {
     "throughput": "checks/s",
     "latency": "µs",
     "client-cpu": "ns of client CPU",
+    "server-cpu": "ns of server CPU",
     "accuracy": "% of the limit",
     "failover": "ms",
 }
-RATIO_NAMES = {"throughput": "Throughput", "latency": "Median latency", "client-cpu": "Client CPU"}
+RATIO_NAMES = {
+    "throughput": "Throughput",
+    "latency": "Median latency",
+    "client-cpu": "Client CPU",
+    "server-cpu": "Server CPU",
+}
 
 
 def main_value(kind, report):
@@ -26,6 +32,8 @@ def main_value(kind, report):
         return report["latency_us"]["p50"]
     if kind == "client-cpu":
         return report["client_cpu_ns"]
+    if kind == "server-cpu":
+        return report["server_cpu_ns"]
     return 100 * report["admitted"] / report["limit"]
 
 
@@ -52,7 +60,9 @@ def cells(kind, reports):
 
     def count(field):
         known = [report[field] for report in reports if report[field] is not None]
-        return f"{median(known):.3g}" if known else "unknown"
+        if not known:
+            return "unknown"
+        return format(median(known), ".3g" if median(known) < 100 else ",.0f")
 
     if kind == "failover":
         return {
@@ -76,7 +86,7 @@ def cells(kind, reports):
     if kind == "latency":
         row["p50, µs"] = summary(lambda r: r["latency_us"]["p50"])
     counts = {heading: count(field) for field, heading in COUNTS.items() if field in reports[0]}
-    if kind == "latency" or counts:
+    if kind in ("latency", "server-cpu") or counts:
         row["p99, µs"] = summary(lambda r: r["latency_us"]["p99"])
     return row | {
         "server CPU per check, ns": summary(lambda r: r["server_cpu_ns"]),
@@ -105,7 +115,7 @@ def comparisons(workload, by_system):
             f"{RATIO_NAMES[kind]} of *{subject.name}* divided by that of "
             f"*{baseline.name}*, round by round: {format_summary(ratios, '.2f')}."
         )
-        if baseline.program == "baseline":
+        if kind == "throughput" or baseline.program == "baseline":
             ratios = [ours["server_cpu_ns"] / theirs["server_cpu_ns"] for ours, theirs in rounds]
             sentence += f" For server CPU: {format_summary(ratios, '.2f')}."
         yield sentence
@@ -133,8 +143,7 @@ def render(results):
         f"# {suite.title}",
         f"Written by `tools/bench {results['suite']}` on {results['date']}. See the "
         "[method](../../src/docs/reference/benchmarks.md).",
-        f"- Machine: {results['machine']}, shared by the servers and the load generator.\n"
-        f"- Build: {results['build']}.\n"
+        f"{results['setup']}\n"
         f"- Versions: {describe_versions(results)}.\n"
         f"- Rounds: {results['rounds']}, of {results['seconds']:g} s per measurement. "
         "Cells show the median and the range."

@@ -10,6 +10,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import envoy
 import harness
 import install
 import overload
@@ -52,14 +53,15 @@ def train_with_every_way(binaries):
         nodes.stop()
 
 
-def train_with_json(binaries):
-    """Sends the requests of the SDKs."""
+def train_with(system, binaries):
+    """Sends the requests of one of the systems of `tools/bench replicas`."""
     programs = {
         "ratelimitd": binaries / "ratelimitd",
         "loadgen": install.load_generator(harness.PROGRAMS),
+        "flood": install.flood_generator(harness.PROGRAMS),
     }
     loads = [systems.Load(1, 1), systems.Load(48, 48), systems.Load(18, 864)]
-    with systems.ReplicatedHttp(programs, loads[0].limit) as nodes:
+    with system(programs, loads[0].limit) as nodes:
         for load in loads:
             nodes.generate(load, SECONDS)
         nodes.stop()
@@ -73,7 +75,8 @@ def main():
 
     binaries = Path(sys.argv[1]).resolve()
     train_with_every_way(binaries)
-    train_with_json(binaries)
+    train_with(systems.ReplicatedHttp, binaries)
+    train_with(envoy.ReplicatedGrpc, binaries)
 
 
 if __name__ == "__main__":

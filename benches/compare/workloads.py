@@ -3,14 +3,17 @@
 import signal
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from typing import Optional
 
 import accuracy
 import counts
 import failover
 import sdks
+from envoy import EnvoyRatelimit, ReplicatedGrpc
+from harness import MOST_DEFAULT_WORKERS
 from systems import (
-    Gubernator, Increx, IncrexWithWait, Leases, Limit, Load, LuaCounter, LuaLog, OneReplica, Quic,
-    RedisPort, ReplicatedHttp, ReplicatedRedisPort, ThreeReplicas, ThrottleCrab,
+    FewQuicClients, Gubernator, Increx, IncrexWithWait, Leases, Limit, Load, LuaCounter, LuaLog,
+    OneReplica, Quic, RedisPort, ReplicatedHttp, ReplicatedRedisPort, ThreeReplicas, ThrottleCrab,
 )  # fmt: skip
 
 
@@ -18,16 +21,20 @@ from systems import (
 class LoadWorkload:
     name: str
     title: str
-    # "throughput", "latency" or "client-cpu"
+    # "throughput", "latency", "client-cpu" or "server-cpu"
     kind: str
     load: Load
     systems: list
     # The results divide the first system of each pair by the second.
     pairs: Sequence = ((Quic, Increx), (RedisPort, Increx))
     has_counts: bool = False
+    # Of each of our nodes. `None` is the default for this machine.
+    workers: Optional[int] = None
 
     def measure(self, system, programs, seconds):
-        with system(programs, self.load.limit) as server:
+        server = system(programs, self.load.limit)
+        server.workers = self.workers
+        with server:
             server.warm_up(self.load, seconds)
             if self.has_counts:
                 return counts.measure(server, lambda: server.generate(self.load, seconds))
@@ -82,8 +89,23 @@ SINGLE_NODES = [Quic, RedisPort, Increx, ThrottleCrab, Gubernator]
 WITH_LUA = [Quic, RedisPort, Increx, LuaCounter, ThrottleCrab, Gubernator]
 REPLICATED = [ThreeReplicas, ReplicatedRedisPort, IncrexWithWait]
 REPLICATED_PAIRS = [(ThreeReplicas, IncrexWithWait), (ReplicatedRedisPort, IncrexWithWait)]
-SINGLE_CHECKS = [ReplicatedHttp, *REPLICATED]
-SINGLE_CHECK_PAIRS = [*REPLICATED_PAIRS, (ReplicatedHttp, IncrexWithWait)]
+SINGLE_CHECKS = [ReplicatedHttp, *REPLICATED, ReplicatedGrpc, EnvoyRatelimit]
+SINGLE_CHECK_PAIRS = [
+    *REPLICATED_PAIRS,
+    (ReplicatedHttp, IncrexWithWait),
+    (ReplicatedGrpc, EnvoyRatelimit),
+]
+OUR_WAYS_IN = [ReplicatedHttp, FewQuicClients, ReplicatedRedisPort, ReplicatedGrpc]
+
+
+def steady_load(rate, systems):
+    """Returns the workload at an ordinary load, with the workers that a node has on a real server."""
+    return LoadWorkload(
+        f"replicas-{rate}", f"{rate:,} checks/s, with {MOST_DEFAULT_WORKERS} workers per node",
+        "server-cpu", Load(48, 480, rate=rate), systems, SINGLE_CHECK_PAIRS,
+        workers=MOST_DEFAULT_WORKERS,
+    )  # fmt: skip
+
 
 SINGLE_NODE_WORKLOADS = [
     LoadWorkload(
@@ -131,6 +153,9 @@ REPLICA_WORKLOADS = [
         "replicas-one-at-a-time", "One replicated check at a time", "latency",
         Load(1, 1), SINGLE_CHECKS, SINGLE_CHECK_PAIRS, has_counts=True,
     ),
+    steady_load(1000, [*OUR_WAYS_IN, IncrexWithWait, EnvoyRatelimit]),
+    steady_load(3000, OUR_WAYS_IN),
+    steady_load(10_000, OUR_WAYS_IN),
     FailoverWorkload("failover-kill", "kill -9 of one of three nodes", signal.SIGKILL),
     FailoverWorkload("failover-pause", "SIGSTOP of one of three nodes", signal.SIGSTOP),
 ]  # fmt: skip
