@@ -222,7 +222,7 @@ def assert_needs_token(caller):
 
 def accept_http(node, caller):
     step("accepting HTTP from other machines")
-    generate, configure = manual_blocks(SINGLE_NODE, "Open HTTP for the service")
+    generate, configure = manual_blocks(SINGLE_NODE, "HTTP for the service")
     node.run(generate)
     caller.receive(node.home / "client.token")
     node.run(configure)
@@ -268,7 +268,7 @@ def follow_single_node_guide(node, caller):
     accept_http(node, caller)
 
     step("accepting QUIC from other machines")
-    configure, issue, check = manual_blocks(SINGLE_NODE, "Open QUIC for the service")
+    configure, issue, check = manual_blocks(SINGLE_NODE, "QUIC for the service")
     node.run(configure)
     node.run(issue)
     # The user must be able to copy what sudo has created.
@@ -381,12 +381,12 @@ def follow_wheel_guide(caller):
     with running(start):
         assert_contains(paste(check), "HTTP/1.1 200")
 
-    [start] = manual_blocks(SINGLE_NODE, "Open HTTP in a terminal")
+    [start] = manual_blocks(SINGLE_NODE, "HTTP for a node in a terminal")
     with running(start):
         caller.receive(home / "data/client.token")
         assert_needs_token(caller)
 
-    [start] = manual_blocks(SINGLE_NODE, "Open QUIC in a terminal")
+    [start] = manual_blocks(SINGLE_NODE, "QUIC for a node in a terminal")
     [renew] = manual_blocks(CERTIFICATES, "A node of `ratelimitd start`")
     with running(start) as node:
         paste(renew)

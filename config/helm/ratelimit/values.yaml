@@ -17,7 +17,7 @@ alwaysRunShrinkJob: false
 failureDomain: auto
 
 image:
-  # An image built from config/container/Dockerfile. There is no public one.
+  # An image that tools/build-image has made. There is no public one.
   repository: ratelimit
   # Default: the chart's appVersion.
   tag: ""
