@@ -1,6 +1,8 @@
 """What all benchmarks share: processes, our nodes, load, and statistics. Linux only."""
 
 import contextlib
+import datetime
+import io
 import json
 import os
 import platform
@@ -9,6 +11,7 @@ import shutil
 import socket
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 import urllib.request
@@ -16,6 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
+RESULTS = ROOT / "benches/results"
 RAW_RESULTS = ROOT / "target/bench"
 PROGRAMS = ROOT / "target/bench-programs"
 HOST = "127.0.0.1"
@@ -67,7 +71,7 @@ def describe_setup(binaries, workers=None):
     return (
         f"- Commit: {commit}.\n"
         f"- Build: {describe_build(binaries)}.\n"
-        f"- Workers per node: {workers or default_workers()}.\n"
+        f"- Workers per node: {workers or default_workers()}, unless a heading says otherwise.\n"
         f"- Machine: {describe_machine()}, shared by the servers and the load."
     )
 
@@ -75,6 +79,32 @@ def describe_setup(binaries, workers=None):
 def default_workers():
     """Returns how many workers a node starts on the cores that this process may use."""
     return max(1, min(MOST_DEFAULT_WORKERS, len(os.sched_getaffinity(0)) - 1))
+
+
+class Transcript(io.StringIO):
+    """Keeps what is written to it, and prints it too."""
+
+    def write(self, text):
+        sys.__stdout__.write(text)
+        return super().write(text)
+
+
+@contextlib.contextmanager
+def transcribed(page, title, setup, introduction):
+    """Copies what a benchmark prints into a page of results. The page is named after the benchmark."""
+    print(setup)
+    with contextlib.redirect_stdout(Transcript()) as transcript:
+        yield
+    command = " ".join(["tools/bench", page.stem, *sys.argv[1:]])
+    blocks = [
+        f"# {title}",
+        f"Written by `{command}` on {datetime.date.today().isoformat()}.",
+        setup,
+        introduction,
+        f"```text\n{transcript.getvalue().strip()}\n```\n",
+    ]
+    page.parent.mkdir(parents=True, exist_ok=True)
+    page.write_text("\n\n".join(blocks))
 
 
 def write_raw_results(name, results):

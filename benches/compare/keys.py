@@ -298,6 +298,7 @@ def parse_arguments():
     add("--timeout", help="the timeout of a check, such as 10s (default: the node's)")
     add("--max-memory", metavar="SIZE", help="such as 200MiB (default: enough for all keys)")
     add("--binaries", metavar="DIR", help="use these binaries instead of building them")
+    add("--out", type=Path, metavar="DIR", default=harness.RAW_RESULTS, help="default: target/bench")
     add("--logs", type=Path, metavar="DIR", help="append each node's log to a file in this directory")
     args = parser.parse_args()
     if args.keys < 1 or args.nodes < 1 or args.nodes == 2:
@@ -319,10 +320,15 @@ def main():
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     if args.logs:
         args.logs.mkdir(parents=True, exist_ok=True)
-    with Nodes(harness.release_binaries(args.binaries), args) as nodes:
-        print(harness.describe_machine())
-        print(f"Build: {harness.describe_build(nodes.binaries)}")
-        print(f"{args.keys:,} keys with {nodes.policy}; the nodes have the PIDs {nodes.pids}")
+    binaries = harness.release_binaries(args.binaries)
+    setup = harness.describe_setup(binaries)
+    method = "See the [method](../../src/docs/reference/benchmarks.md#many-keys)."
+    with (
+        harness.transcribed(args.out / "keys.md", "A cluster with many keys", setup, method),
+        Nodes(binaries, args) as nodes,
+    ):
+        print(f"the nodes have the PIDs {nodes.pids}", file=sys.stderr)
+        print(f"{args.keys:,} keys with {nodes.policy}")
         problems = run(nodes, args)
     if problems:
         raise BenchError(describe(problems))

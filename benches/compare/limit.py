@@ -198,7 +198,7 @@ def render_page(results):
         f"Written by `tools/bench limit` on {results['date']}. "
         "See the [method](../../src/docs/reference/benchmarks.md#keeping-to-the-limit).",
         "",
-        f"- Machine: {results['machine']}.",
+        results["setup"],
         f"- Versions: ratelimitd {results['ratelimitd']}, redis {results['redis']}.",
         f"- Limits: {accuracy.EDGE_LIMIT.permits} per second for the bursts, "
         f"and {FAULT_LIMIT.permits} per minute for the failovers.",
@@ -225,7 +225,7 @@ def measure(args):
                 print(f"round {number}  {title:44} {name:22} {count}", file=sys.stderr)
     return {
         "date": datetime.date.today().isoformat(),
-        "machine": harness.describe_machine(),
+        "setup": harness.describe_setup(binaries),
         **{name: version(program) for name, program in programs.items()},
         "rounds": args.rounds,
         # By scenario and system: a count for each round.

@@ -71,6 +71,12 @@ BYSTANDER_TIMEOUT = 3
 QUICK_SECONDS = 0.25
 LONGEST_RECOVERY_SECONDS = 30
 
+INTRODUCTION = """\
+See the [method](../../src/docs/reference/benchmarks.md#overload). A `share` is what the nodes have
+decided, as a share of their capacity. It can exceed 100 %, because a flood fills their batches.
+
+![Decided checks against offered ones](overload.svg)"""
+
 ROW = "{:<14} {:>8} {:>8} {:>5} {:>7} {:>7} {:>10} {:>6} {:>8}  {}"
 HEADINGS = ["load", "offered", "decided", "share", "p50 ms", "p99 ms", "bystanders", "passed"]
 HEADINGS += ["recovery", "errors"]
@@ -387,6 +393,7 @@ def parse_arguments():
         help="the nodes' share of their core, so that nginx can flood them; needs root (default: 1)",
     )
     add("--binaries", metavar="DIR", help="use these binaries instead of building them")
+    add("--out", type=Path, metavar="DIR", default=harness.RAW_RESULTS, help="default: target/bench")
     return parser.parse_args()
 
 
@@ -399,8 +406,8 @@ def main():
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
 
     binaries = harness.release_binaries(args.binaries)
-    print(harness.describe_machine())
-    print(f"Build: {harness.describe_build(binaries)}")
+    # On their one core, the nodes start one worker each.
+    setup = harness.describe_setup(binaries, workers=1)
     node_core, *load_cores = sorted(os.sched_getaffinity(0))
     if not load_cores:
         raise BenchError("this needs two cores: one for the nodes, and one for the load")
@@ -408,6 +415,7 @@ def main():
 
     faults = Counter()
     with (
+        harness.transcribed(args.out / "overload.md", "Three nodes in a flood", setup, INTRODUCTION),
         Nodes(binaries, node_core, args.share) as nodes,
         nodes.quota(),
         proxy.Nginx(nodes.http_addresses, args.share) as nginx,
@@ -417,13 +425,15 @@ def main():
         generators = [through_proxy if name == "nginx" else Generator(name, nodes) for name in args.ways]
         sweeps = {TITLES[generator.name]: sweep(generator, args, faults) for generator in generators}
         failover = fail_over(through_proxy, args.seconds)
+        problems = ", ".join(f"{count:,} {name}" for name, count in (+faults).items())
+        print(f"\nFAILED: {problems}" if problems else "\nPassed.")
 
     harness.write_raw_results("overload.json", {"sweeps": sweeps, "failover": failover})
-    plot = harness.RAW_RESULTS / "overload.svg"
+    plot = args.out / "overload.svg"
     plot.write_text(chart.render_overload(sweeps))
-    print(f"\nThe plot is in {plot.relative_to(harness.ROOT)}.")
-    if +faults:
-        raise BenchError(", ".join(f"{count:,} {name}" for name, count in (+faults).items()))
+    print(f"\nThe plot is in {plot}.")
+    if problems:
+        raise BenchError(problems)
 
 
 if __name__ == "__main__":

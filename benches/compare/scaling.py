@@ -6,6 +6,7 @@ counter.
 """
 
 import argparse
+import datetime
 import signal
 import statistics
 import sys
@@ -14,16 +15,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import harness
-import install
 from harness import BenchError, Cluster, connect_tcp, format_summary, loopback_traffic
-from systems import Http, Load
 
 # No check is denied, and no key expires during a run.
 LIMIT = "1000000/h"
 KEYS = 100_000
 LOAD = ("--connections", 4, "--concurrency", 1024)
-# One check per request, and batches of 32. The connections are spread evenly over the nodes.
-HTTP_LOADS = [Load(48, 48, KEYS), Load(30, 30 * 32, KEYS)]
 # To load each node equally in clusters of any size, a batch has this many checks for each node. The
 # rate is low so that many nodes fit on a small machine.
 BATCH_PER_NODE = 16
@@ -188,34 +185,6 @@ def measure_replicas(binaries, args):
     ]
 
 
-def measure_http_cluster(programs, nodes, replicas, args):
-    print(f"HTTP, nodes: {nodes}, replicas: {replicas}", file=sys.stderr)
-    runs = {http_load: [] for http_load in HTTP_LOADS}
-    with Http(programs, LIMIT, nodes, replicas, options=("--workers", 1)) as cluster:
-        # Creates most keys, and the connections between the nodes.
-        cluster.generate(HTTP_LOADS[-1], args.seconds)
-        for _ in range(args.rounds):
-            for http_load, reports in runs.items():
-                reports.append(measure_grants(cluster.generate, http_load, args.seconds))
-    return [
-        {"nodes": nodes, "replicas": replicas, "runs": reports}
-        | {"connections": http_load.connections, "in_flight": http_load.in_flight}
-        for http_load, reports in runs.items()
-    ]
-
-
-def measure_http(binaries, args):
-    programs = {
-        "ratelimitd": binaries / "ratelimitd",
-        "loadgen": install.load_generator(harness.PROGRAMS),
-    }
-    return [
-        *measure_http_cluster(programs, nodes=1, replicas=1, args=args),
-        *measure_http_cluster(programs, nodes=3, replicas=1, args=args),
-        *measure_http_cluster(programs, nodes=3, replicas=3, args=args),
-    ]
-
-
 def measure_key_count(binaries, keys, args):
     print(f"keys: {keys:,}", file=sys.stderr)
     # A checkpoint takes longer with each million keys, and the run must include its whole cost.
@@ -345,27 +314,6 @@ forwarded one to another node.
 """
 
 
-def render_http(results):
-    clusters = table(
-        ["nodes", "replicas", "connections", "checks per request", "checks/s"]
-        + ["server CPU, ns", "network bytes"],
-        (
-            [row["nodes"], row["replicas"], row["connections"], row["in_flight"] / row["connections"]]
-            + [median(row, "checks_per_second"), format_summary(values(row, "server_cpu_ns"))]
-            + [median(row, "network_bytes")]
-            for row in results["http"]
-        ),
-    )
-    return f"""## HTTP
-
-The requests that the SDKs send, `POST /v1/check` and `POST /v1/batch`, without TLS and over {KEYS:,}
-keys. Each connection has one request in flight. Three nodes forward two of three checks, and the
-figures include that.
-
-{clusters}
-"""
-
-
 def render_keys(results):
     keys = table(
         ["keys", "server CPU, ns", "table, bytes per key", "process, MB", "process, bytes per key"],
@@ -428,7 +376,6 @@ and {cost["append_ns"] / cost["total_ns"]:.0%} of the grant's CPU time.
 SECTIONS = {
     "nodes": (measure_nodes, render_nodes),
     "replicas": (measure_replicas, render_replicas),
-    "http": (measure_http, render_http),
     "keys": (measure_keys, render_keys),
     "memory": (measure_memory, render_memory),
     "commits": (measure_commits, render_commits),
@@ -438,10 +385,11 @@ SECTIONS = {
 def render_heading(results):
     return f"""# Scaling
 
-Written by `tools/bench scaling` for {results["version"]}, on {results["machine"]}.
-Build: {results["build"]}.
-The nodes have one worker thread each, and share the machine with the load generator. Every check is
-granted. CPU time and bytes are per check, summed over all nodes, and medians (with ranges) of
+Written by `tools/bench scaling` on {results["date"]}. See the [method](../../src/docs/reference/benchmarks.md#scaling).
+
+{results["setup"]}
+
+Every check is granted. CPU time and bytes are per check, summed over all nodes, and medians (with ranges) of
 {results["rounds"]} runs of {results["seconds"]} s. Network bytes include both directions and the traffic between nodes.
 """
 
@@ -460,7 +408,7 @@ def parse_arguments():
     # Three replicas need three nodes, and `--join` takes at most 32.
     if not all(3 <= nodes <= 32 for nodes in args.nodes):
         parser.error("--nodes: each size must be from 3 to 32")
-    args.out = args.out or (harness.RAW_RESULTS if args.only else harness.ROOT / "benches/results")
+    args.out = args.out or (harness.RAW_RESULTS if args.only else harness.RESULTS)
     return args
 
 
@@ -470,9 +418,8 @@ def main():
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     binaries = harness.release_binaries(args.binaries)
     results = {
-        "version": harness.run(binaries / "ratelimitd", "--version").strip(),
-        "machine": harness.describe_machine(),
-        "build": harness.describe_build(binaries),
+        "date": datetime.date.today().isoformat(),
+        "setup": harness.describe_setup(binaries, workers=1),
         "rounds": args.rounds,
         "seconds": args.seconds,
     }

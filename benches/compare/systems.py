@@ -191,14 +191,18 @@ class ReplicatedRedisPort(RedisPort, ThreeReplicas):
     transport = "RESP, plain TCP; two of three checks are forwarded to their owner"
 
 
-class Http(Cluster, TcpSystem):
+class ReplicatedHttp(Cluster, TcpSystem):
     """Our HTTP API, without an SDK. A connection's checks in flight are sent as one request."""
 
+    name = "ratelimitd, HTTP, 3 replicas"
     program = "ratelimitd"
     protocol = "http"
+    definition = Quic.definition
+    durability = ThreeReplicas.durability
+    transport = "JSON, plain HTTP/1.1; two of three checks are forwarded to their owner"
 
-    def __init__(self, programs, limit, nodes, replicas, options=()):
-        super().__init__(programs[self.program].parent, nodes, replicas, str(limit), options)
+    def __init__(self, programs, limit):
+        super().__init__(programs[self.program].parent, nodes=3, replicas=3, limit=str(limit))
         self.programs = programs
 
     def load_addresses(self):
@@ -206,16 +210,6 @@ class Http(Cluster, TcpSystem):
 
     def request(self):
         return json.dumps({"checks": [{"policy": "load", "key": KEY}]}, separators=(",", ":"))
-
-
-class ReplicatedHttp(Http):
-    name = "ratelimitd, HTTP, 3 replicas"
-    definition = Quic.definition
-    durability = ThreeReplicas.durability
-    transport = "JSON, plain HTTP/1.1; two of three checks are forwarded to their owner"
-
-    def __init__(self, programs, limit):
-        super().__init__(programs, limit, nodes=3, replicas=3)
 
 
 class Redis(TcpSystem):

@@ -139,23 +139,31 @@ SINGLE_NODE_WORKLOADS = [
     ),
 ]  # fmt: skip
 
+PIPELINED = LoadWorkload(
+    "replicas-pipelined", "18 clients, 48 in flight each", "throughput",
+    Load(18, 18 * 48),
+    [*REPLICATED, OneReplica], [*REPLICATED_PAIRS, (ThreeReplicas, OneReplica)], has_counts=True,
+)  # fmt: skip
+MANY_CLIENTS = LoadWorkload(
+    "replicas-unpipelined", "48 clients, one in flight each", "throughput",
+    Load(48, 48), SINGLE_CHECKS, SINGLE_CHECK_PAIRS, has_counts=True,
+)  # fmt: skip
+ONE_AT_A_TIME = LoadWorkload(
+    "replicas-one-at-a-time", "One replicated check at a time", "latency",
+    Load(1, 1), SINGLE_CHECKS, SINGLE_CHECK_PAIRS, has_counts=True,
+)  # fmt: skip
+# By their checks per second.
+STEADY_LOADS = {
+    1000: steady_load(1000, [*OUR_WAYS_IN, IncrexWithWait, EnvoyRatelimit]),
+    3000: steady_load(3000, OUR_WAYS_IN),
+    10_000: steady_load(10_000, OUR_WAYS_IN),
+}
+
 REPLICA_WORKLOADS = [
-    LoadWorkload(
-        "replicas-pipelined", "18 clients, 48 in flight each", "throughput",
-        Load(18, 18 * 48),
-        [*REPLICATED, OneReplica], [*REPLICATED_PAIRS, (ThreeReplicas, OneReplica)], has_counts=True,
-    ),
-    LoadWorkload(
-        "replicas-unpipelined", "48 clients, one in flight each", "throughput",
-        Load(48, 48), SINGLE_CHECKS, SINGLE_CHECK_PAIRS, has_counts=True,
-    ),
-    LoadWorkload(
-        "replicas-one-at-a-time", "One replicated check at a time", "latency",
-        Load(1, 1), SINGLE_CHECKS, SINGLE_CHECK_PAIRS, has_counts=True,
-    ),
-    steady_load(1000, [*OUR_WAYS_IN, IncrexWithWait, EnvoyRatelimit]),
-    steady_load(3000, OUR_WAYS_IN),
-    steady_load(10_000, OUR_WAYS_IN),
+    PIPELINED,
+    MANY_CLIENTS,
+    ONE_AT_A_TIME,
+    *STEADY_LOADS.values(),
     FailoverWorkload("failover-kill", "kill -9 of one of three nodes", signal.SIGKILL),
     FailoverWorkload("failover-pause", "SIGSTOP of one of three nodes", signal.SIGSTOP),
 ]  # fmt: skip
@@ -185,7 +193,7 @@ class Suite:
 
 
 SUITES = {
-    "single": Suite("One node, one replica", "README.md", SINGLE_NODE_WORKLOADS, has_chart=True),
+    "single": Suite("One node, one replica", "single.md", SINGLE_NODE_WORKLOADS, has_chart=True),
     # A QUIC client connects to every node, and those handshakes would distort a shorter run.
     "replicas": Suite("Three nodes on one machine", "replicas.md", REPLICA_WORKLOADS, seconds=4),
     "sdks": Suite("The SDKs, with one node and one replica", "sdks.md", SDK_WORKLOADS),

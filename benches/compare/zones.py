@@ -179,8 +179,7 @@ def render(results):
 
 Written by `tools/bench zones` on {results["date"]}. See the [method](../../src/docs/reference/benchmarks.md).
 
-- Machine: {results["machine"]}, shared by the servers and the clients.
-- Build: {results["build"]}.
+{results["setup"]}
 - Versions: ratelimitd {results["ratelimitd"]}, redis {results["redis"]}.
 - Round trip between zones: {results["round_trip_ms"]:g} ms of delay, measured as **{link_ms:.2f} ms**, which is the unit below.
 - Rounds: {results["rounds"]}, of {results["seconds"]:g} s with the client in each zone. Redis's primary is in the first zone.
@@ -213,7 +212,7 @@ def parse_arguments():
     add("--rounds", type=positive(int), metavar="N", help="default: 3; with --quick, 1")
     add("--seconds", type=positive(float), metavar="S", help="time in each zone; default: 2")
     args = parser.parse_args()
-    args.out = args.out or (harness.RAW_RESULTS if args.quick else harness.ROOT / "benches/results")
+    args.out = args.out or (harness.RAW_RESULTS if args.quick else harness.RESULTS)
     args.seconds = args.seconds or (0.2 if args.quick else 2)
     args.rounds = args.rounds or (1 if args.quick else 3)
     return args
@@ -240,8 +239,7 @@ def main():
         programs = find_programs(args)
         results = {
             "date": datetime.date.today().isoformat(),
-            "machine": harness.describe_machine(),
-            "build": harness.describe_build(programs["ratelimitd"].parent),
+            "setup": harness.describe_setup(programs["ratelimitd"].parent),
             "ratelimitd": version(programs["ratelimitd"]),
             "redis": version(programs["redis"]),
             "nodes": args.nodes,
