@@ -46,8 +46,8 @@ def round_up(value, step):
 
 
 def comparison():
-    def row(way, measure, values, unit, best):
-        cells = [f"{value:,.0f} {unit}" for value in values]
+    def row(way, measure, values, unit, best, decimals=0):
+        cells = [f"{value:,.{decimals}f} {unit}" for value in values]
         winner = values.index(best(values))
         cells[winner] = f"**{cells[winner]}**"
         return {"Way in": way, "Measure": measure, "This project": cells[0], "Alternative": cells[1]}
@@ -72,7 +72,7 @@ def comparison():
         throughput("HTTP", "Throughput, 48 in flight", MANY_CLIENTS, http),
         cpu("HTTP", "at 1,000 a second", STEADY_LOADS[1000], http),
         microseconds("HTTP", "Latency, one at a time", ONE_AT_A_TIME, http, "p50, µs", 1),
-        row("Python SDK", "Latency, [zones 8 ms apart][zones]", across_zones, "ms", min),
+        row("Python SDK", "Latency, [zones 8 ms apart][zones]", across_zones, "ms", min, decimals=1),
         cpu("Envoy's gRPC", "48 in flight", MANY_CLIENTS, grpc),
         cpu("Envoy's gRPC", "at 1,000 a second", STEADY_LOADS[1000], grpc),
         throughput("Redis protocol", "Throughput, pipelined", PIPELINED, resp),
