@@ -21,7 +21,7 @@ use crate::frontend::long_key::shorten;
 /// Enough for a thousand checks with the longest keys and policy names.
 pub(super) const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
-/// The first size of a call's two buffers, which grow if they must. An ordinary message fits, and
+/// The initial size of a call's two buffers, which grow if they must. An ordinary message fits, and
 /// tonic's default would be 8 KiB.
 const INITIAL_BUFFER_BYTES: usize = 512;
 

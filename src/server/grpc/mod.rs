@@ -1,6 +1,6 @@
 //! The gRPC services: Envoy's rate limit service, which also has a JSON form, and `grpc.health.v1`.
 //!
-//! They form an axum router that is merged into the HTTP listener's. Envoy's calls over gRPC go past
+//! They form an axum router that is merged into the HTTP listener's. Envoy's calls over gRPC bypass
 //! that router, to an [`EnvoyEndpoint`].
 
 mod call;
@@ -102,12 +102,13 @@ pub(crate) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> (Router, Arc<
         .into_axum_router()
         .route_layer(map_request_with_state(guard, admit))
         .route_layer(from_fn_with_state(envoy, envoy::refuse_json_after_panic))
+        // The endpoint authenticates its own calls. Add any other route above the layers.
         .route(GRPC_PATH, post(call).with_state(Arc::clone(&endpoint)));
     (router, endpoint)
 }
 
-/// Envoy's `ShouldRateLimit` over gRPC. It guards itself, so its calls need no router and no
-/// middleware, each of which allocates for every call.
+/// Envoy's `ShouldRateLimit` over gRPC. It authenticates its calls and contains their panics, so
+/// they need no router and no middleware, each of which allocates for every call.
 #[derive(Debug)]
 pub(crate) struct EnvoyEndpoint {
     guard: Arc<Guard>,

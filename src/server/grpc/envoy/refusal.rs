@@ -54,7 +54,8 @@ pub(crate) async fn refuse_as_overloaded(path: &str) -> Option<Response> {
     Some(encoding.respond(refusal).await)
 }
 
-/// Runs `call`, which must include authentication.
+/// Runs `call`, and answers with a refusal if it panics. `call` must include authentication, so that
+/// a panic there is refused too.
 pub(in crate::grpc) async fn refuse_after_panic(
     service: &EnvoyService,
     encoding: Encoding,
