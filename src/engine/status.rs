@@ -51,7 +51,8 @@ pub fn node_status(engine: &Engine, cluster: ClusterFields) -> NodeStatus {
     let denials = table_counters.denials + counters.blocked();
     let policies_with = |durability| {
         let all = policies.all();
-        all.filter(|p| p.policy.durability == durability).count() as u64
+        let levels = all.map(|active| active.policy.durability_for(&active.policy.limits));
+        levels.filter(|&level| level == durability).count() as u64
     };
     let uptime = clock::mono_now().since(info.started);
     NodeStatus {

@@ -95,7 +95,7 @@ pub const KEYS: usize = 40;
 pub fn policies(durability: Durability) -> PolicySet {
     let limit: Limit = "3/hour".parse().unwrap();
     let mut policy = Policy::new(limit);
-    policy.durability = durability;
+    policy.durability = Some(durability);
     let mut set = PolicySet::default();
     set.policies.insert("api".to_owned(), policy);
     set

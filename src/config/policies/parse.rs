@@ -218,7 +218,7 @@ impl<'a> PolicyParser<'a> {
         let mut policy = Policy::new(limits.enforced);
         policy.shadow_limits = limits.shadow;
         policy.on_failure = on_failure.unwrap_or_default();
-        policy.durability = durability.unwrap_or_default();
+        policy.durability = durability;
         policy.shadow = shadow;
         policy.timezone = timezone.unwrap_or_default();
         policy.block_for = block_for;

@@ -12,8 +12,8 @@ use super::pattern::KeyPattern;
 use crate::units::format_duration;
 
 /// Renders `set` as a `limits.toml` that parses to the same set. Defaults are written explicitly,
-/// except those of `timezone`, `block_for`, `max_pause`, `max_ttl`, `max_keys`, `store_keys` and
-/// `secret_keys`, which most policies lack, and of `max_inline_pause`.
+/// except those of `durability`, `timezone`, `block_for`, `max_pause`, `max_ttl`, `max_keys`,
+/// `store_keys` and `secret_keys`, which most policies lack, and of `max_inline_pause`.
 pub fn render_policies(set: &PolicySet) -> String {
     LimitsToml(set).to_string()
 }
@@ -70,7 +70,9 @@ fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Resu
     let key = if limits.len() == 1 { "limit" } else { "limits" };
     writeln!(f, "{key} = {}", list_value(&limits))?;
     writeln!(f, "on_failure = {}", quote(on_failure))?;
-    writeln!(f, "durability = {}", quote(durability))?;
+    if let Some(durability) = durability {
+        writeln!(f, "durability = {}", quote(durability))?;
+    }
     writeln!(f, "shadow = {shadow}")?;
     if *timezone != TimeZone::UTC {
         writeln!(f, "timezone = {}", quote(timezone))?;

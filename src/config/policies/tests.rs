@@ -68,7 +68,7 @@ fn parses_every_policy_key() {
     .unwrap();
     let mut api = Policy::new(limits("10/s,1000/hour"));
     api.on_failure = OnFailure::Allow;
-    api.durability = Durability::Fsync;
+    api.durability = Some(Durability::Fsync);
     api.shadow = true;
     api.timezone = "Europe/Berlin".parse().unwrap();
     api.block_for = Some(Duration::from_secs(600));
@@ -642,7 +642,7 @@ prop_compose! {
             0..3,
         ),
         on_failure in select(vec![OnFailure::Deny, OnFailure::Allow]),
-        durability in select(vec![Durability::None, Durability::Process, Durability::Fsync]),
+        durability in prop::option::of(select(vec![Durability::None, Durability::Process, Durability::Fsync])),
         shadow: bool,
         tier_lists in btree_map("[a-zA-Z0-9_.:-]{1,10}", any_limit_list(), 0..3),
         zone in select(vec!["UTC", "Etc/UTC", "Europe/Berlin", "Etc/GMT+5"]),

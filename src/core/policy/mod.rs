@@ -46,6 +46,9 @@ pub const DEFAULT_MAX_POLICIES: usize = 1024;
 /// Maximum length of a policy name, in bytes.
 pub const MAX_POLICY_NAME_BYTES: usize = 64;
 
+/// The longest window or refill whose grants are not synced by default.
+pub const MAX_UNSYNCED_WINDOW_MS: u64 = 60_000;
+
 /// How a node responds when it cannot reach a key's counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -60,9 +63,7 @@ pub enum OnFailure {
 }
 
 /// Which failures a grant survives once it has been acknowledged.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[derive(Display, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
@@ -70,9 +71,7 @@ pub enum Durability {
     /// Counts are kept only in memory. In a replicated cluster this behaves like
     /// [`Durability::Process`], because replicas are fed from the WAL.
     None,
-    /// Survives a crash of the process. A power loss can lose up to the last second. This is the
-    /// default.
-    #[default]
+    /// Survives a crash of the process. A power loss can lose up to the last second.
     Process,
     /// Survives a power loss.
     Fsync,
@@ -110,8 +109,9 @@ pub struct Policy {
     pub shadow_limits: Option<Limits>,
     /// How to respond when a key's counts are unavailable.
     pub on_failure: OnFailure,
-    /// Which failures a grant survives.
-    pub durability: Durability,
+    /// Which failures a grant survives. By default, that [depends on the key's
+    /// limits](Self::durability_for).
+    pub durability: Option<Durability>,
     /// Count and report as usual, but allow requests that are over a limit, or that
     /// [`Self::block_for`] would block. Other blocks, and pauses, still deny.
     pub shadow: bool,
@@ -156,7 +156,7 @@ impl Policy {
             limits: limits.into(),
             shadow_limits: None,
             on_failure: OnFailure::default(),
-            durability: Durability::default(),
+            durability: None,
             shadow: false,
             exact: BTreeMap::new(),
             ranges: BTreeMap::new(),
@@ -176,6 +176,23 @@ impl Policy {
     /// Whether requests are allowed when the counts are unavailable.
     pub fn fails_open(&self) -> bool {
         self.shadow || self.on_failure == OnFailure::Allow
+    }
+
+    /// The durability of the grants of a key that has `limits`.
+    ///
+    /// Unless the policy names a level, a grant is synced if it counts towards a calendar quota, or
+    /// towards a window or a refill of more than a minute. A key with shorter limits is cheaper to
+    /// refuse for that minute after a power loss, than to sync all the time.
+    #[inline]
+    pub fn durability_for(&self, limits: &Limits) -> Durability {
+        let is_long = |limit: &Limit| {
+            limit.kind() == LimitKind::CalendarQuota || limit.window_ms() > MAX_UNSYNCED_WINDOW_MS
+        };
+        match self.durability {
+            Some(named) => named,
+            None if limits.as_slice().iter().any(is_long) => Durability::Fsync,
+            None => Durability::Process,
+        }
     }
 
     /// Whether `cause` denies a request. In shadow mode, limits and `block_for` only report.

@@ -278,7 +278,7 @@ impl Resolver {
             limits: policy.limits_for(grouped),
             budget: &policy.counters.key_budget,
             cost,
-            journaled: self.is_persistent && policy.policy.durability != Durability::None,
+            journaled: self.is_persistent && policy.policy.durability != Some(Durability::None),
             is_inline: policy.is_inline,
             trial_started_ms: policy.trial_started_ms,
             absent_at: None,

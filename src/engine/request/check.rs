@@ -831,6 +831,7 @@ fn from_verdict(
         at,
         tag,
         commit_seq,
+        durability,
         limits,
     } = decided;
     let starts_block = verdict.block_for == BlockForEffect::Started;
@@ -855,7 +856,7 @@ fn from_verdict(
     let has_changed = counted || starts_block;
     let barrier = commit_seq.map(|seq| {
         if has_changed {
-            check.policy.barrier(seq, check.query.id.slot())
+            check.policy.barrier(seq, durability, check.query.id.slot())
         } else {
             check.confirmation(seq)
         }

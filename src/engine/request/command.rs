@@ -368,7 +368,7 @@ impl CommandHandler<'_> {
         };
         let barrier = applied
             .commit_seq
-            .map(|seq| policy.barrier(seq, query.id.slot()));
+            .map(|seq| policy.barrier(seq, applied.durability, query.id.slot()));
         Ok(PendingResponse::new(response, barrier))
     }
 
@@ -402,7 +402,10 @@ impl CommandHandler<'_> {
             KeyUpdate::Reset => self.resolver.find_policy_to_clear(target)?,
             _ => self.resolver.find_policy(&target.plain_policy())?,
         };
-        let query = self.resolver.command_query(&policy, target)?;
+        let mut query = self.resolver.command_query(&policy, target)?;
+        if update == KeyUpdate::Reset {
+            query.journaled = self.keys.is_persistent();
+        }
         if update == KeyUpdate::Reset && !policy.policy.fails_open() {
             if target.policy.has_unknown_limits() {
                 self.keys.check_reset_without_limits(query, on_evicted)?;
@@ -426,7 +429,7 @@ impl CommandHandler<'_> {
         }
         let barrier = applied
             .commit_seq
-            .map(|seq| policy.barrier(seq, query.id.slot()));
+            .map(|seq| policy.barrier(seq, applied.durability, query.id.slot()));
         Ok((applied, barrier))
     }
 

@@ -303,6 +303,11 @@ impl KeyAccess {
         Ok(valid)
     }
 
+    /// Whether the node has a data directory.
+    pub(crate) fn is_persistent(&self) -> bool {
+        self.states.is_persistent()
+    }
+
     /// Applies a pause or an admin's change to a key. Unlike counts, these are not restored by
     /// later traffic, so they wait for a sync whatever the policy's durability.
     pub(crate) fn change_synced<T>(

@@ -3,7 +3,7 @@
 use ratelimit_algorithm::reservation::{ReservationEntry, ReservationRequest, UnknownReservation};
 use ratelimit_algorithm::window::Bucket;
 use ratelimit_algorithm::{CostAboveLimit, KeyNameRef, LimitUsage, Verdict};
-use ratelimit_core::policy::{DenialCause, KeyOverride, Limits, OverrideLayer, Policy};
+use ratelimit_core::policy::{DenialCause, Durability, KeyOverride, Limits, OverrideLayer, Policy};
 use ratelimit_core::protocol::client::Cleared;
 use ratelimit_core::protocol::client::WireBlock;
 use ratelimit_core::protocol::error::KeyRefusal;
@@ -50,6 +50,8 @@ pub struct StampedVerdict {
     /// The commit that must be durable before the decision is sent. It has the decision's change,
     /// or else confirms the state on which the decision rests.
     pub commit_seq: Option<u64>,
+    /// How durable that commit must be, if it has the decision's change.
+    pub durability: Durability,
     /// The limits that were applied, unless the verdict says enough about them.
     pub limits: Option<Box<Limits>>,
 }
@@ -67,6 +69,7 @@ impl StampedVerdict {
             at,
             tag: None,
             commit_seq: None,
+            durability: Durability::None,
             limits: (has_several || needs_spelling).then(|| Box::new(limits.clone())),
         }
     }
@@ -195,6 +198,8 @@ pub(crate) struct AppliedCharge {
     pub(crate) outcome: CheckOutcome,
     /// The commit to wait for, unless nothing was counted or the change is not journaled.
     pub(crate) commit_seq: Option<u64>,
+    /// How durable that commit must be.
+    pub(crate) durability: Durability,
 }
 
 impl AppliedCharge {
@@ -202,6 +207,7 @@ impl AppliedCharge {
         Self {
             outcome,
             commit_seq: None,
+            durability: Durability::None,
         }
     }
 }
@@ -222,6 +228,8 @@ pub(crate) struct AppliedUpdate {
     pub(crate) cleared: Cleared,
     /// The commit to wait for, unless nothing has changed or the change is not journaled.
     pub(crate) commit_seq: Option<u64>,
+    /// How durable that commit must be.
+    pub(crate) durability: Durability,
     /// It was a refund that could have taken from other grants. Its permits may stay counted.
     pub(crate) is_ignored: bool,
 }
@@ -231,6 +239,7 @@ impl AppliedUpdate {
         permits: 0,
         cleared: Cleared::NOTHING,
         commit_seq: None,
+        durability: Durability::None,
         is_ignored: false,
     };
 

@@ -138,7 +138,7 @@ async fn a_charge_to_an_unlimited_key_is_allowed() {
 async fn a_charge_that_is_not_durable_is_an_error_even_if_its_policy_fails_open() {
     let engine = open(|policy| {
         policy.on_failure = OnFailure::Allow;
-        policy.durability = Durability::Fsync;
+        policy.durability = Some(Durability::Fsync);
     });
     for cost in [1, 50_000] {
         let request = RequestBody::Charge(CheckRequest::named("api", "key", cost));

@@ -14,7 +14,7 @@ use crate::{Limiter, LimiterOptions};
 fn policies(limit: &str, durability: Durability) -> PolicySet {
     let mut set = PolicySet::default();
     let policy = Policy {
-        durability,
+        durability: Some(durability),
         ..Policy::new(limit.parse::<Limits>().unwrap())
     };
     set.policies.insert("api".to_owned(), policy);

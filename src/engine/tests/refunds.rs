@@ -57,7 +57,7 @@ fn grant_of(engine: &Engine, cost: u64) -> Grant {
 async fn a_grant_that_a_restart_has_lost_is_not_refunded() {
     let dir = tempfile::tempdir().unwrap();
     let mut set = policy_set("1000/day");
-    set.policies.get_mut("api").unwrap().durability = Durability::None;
+    set.policies.get_mut("api").unwrap().durability = Some(Durability::None);
     let before = Limiter::open(LimiterOptions::in_memory(set.clone())).unwrap();
     let lost = take(&before, "key", 400).await;
 

@@ -95,7 +95,7 @@ pub struct PolicySummary {
     pub shadow_limits: Vec<String>,
     /// How a node responds when it cannot reach a key's counts.
     pub on_failure: OnFailure,
-    /// Which failures its grants survive.
+    /// Which failures the grants under its own limits survive.
     pub durability: Durability,
     /// Whether the policy is in shadow mode, so that its limits only report what they would deny.
     pub shadow: bool,

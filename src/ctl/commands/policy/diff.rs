@@ -237,9 +237,10 @@ fn settings(policy: &Policy) -> [(&'static str, String); 10] {
     } else {
         "false"
     };
+    let durability = durability.map_or_else(|| "default".to_owned(), |level| level.to_string());
     [
         ("on_failure", on_failure.to_string()),
-        ("durability", durability.to_string()),
+        ("durability", durability),
         ("shadow", shadow.to_owned()),
         ("timezone", timezone.to_string()),
         ("block_for", or_none(block_for.map(format_duration))),

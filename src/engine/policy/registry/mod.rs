@@ -77,15 +77,20 @@ impl ActivePolicy {
             .or_else(|| longest_prefix(&self.policy.prefixes, key))
     }
 
-    /// The barrier for a change under this policy that goes into commit `commit_seq`.
+    /// The barrier for a change under this policy that goes into commit `commit_seq`, and must have
+    /// [`durability`](Policy::durability_for).
     ///
     /// A policy with durability `none` gets a commit only if its slot is replicated, and then waits
     /// like `process`.
-    pub(crate) fn barrier(&self, commit_seq: u64, slot: Slot) -> CommitBarrier {
-        let durability = self.policy.durability.max(Durability::Process);
+    pub(crate) fn barrier(
+        &self,
+        commit_seq: u64,
+        durability: Durability,
+        slot: Slot,
+    ) -> CommitBarrier {
         CommitBarrier {
             commit: commit_seq,
-            durability,
+            durability: durability.max(Durability::Process),
             slot,
             fails_open: self.policy.fails_open(),
         }

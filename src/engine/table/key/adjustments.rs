@@ -3,7 +3,7 @@
 use ratelimit_algorithm::reservation::{Reservations, UnknownReservation};
 use ratelimit_algorithm::window::WindowSpec;
 use ratelimit_algorithm::{KeyState, Layers, Verdict};
-use ratelimit_core::policy::Limits;
+use ratelimit_core::policy::{Durability, Limits};
 use ratelimit_core::protocol::client::{Cleared, Receipt};
 use ratelimit_core::types::{Grant, GrantedPermits, RefundTag};
 
@@ -28,7 +28,7 @@ pub(crate) fn update(
     records::refresh_unless_inline(key, found, &effective);
     let limits = effective.limits();
     let context = effective.context;
-    match update {
+    let applied = match update {
         KeyUpdate::Reset => {
             if key.query.is_inline && key.stripe.quarantine().contains(key.query.id) {
                 return keep_quarantine(key, found, &effective);
@@ -52,7 +52,16 @@ pub(crate) fn update(
         KeyUpdate::Renew(id) => {
             change_reservation(key, found, |open, _| open.renew(id, context.now))
         }
-    }
+    }?;
+    let durability = match update {
+        // As for every change by an admin, later traffic would not make up for its loss.
+        KeyUpdate::Reset => Durability::Fsync,
+        _ => key.query.policy.durability_for(limits),
+    };
+    Ok(AppliedUpdate {
+        durability,
+        ..applied
+    })
 }
 
 /// Counts the query's cost, even beyond the key's limits and beneath a block, because the work
@@ -104,6 +113,7 @@ pub(crate) fn charge(key: &mut LockedKey<'_>) -> Result<AppliedCharge, UpdateErr
     Ok(AppliedCharge {
         outcome: charge_outcome(key, verdict, limits),
         commit_seq,
+        durability: key.query.policy.durability_for(limits),
     })
 }
 

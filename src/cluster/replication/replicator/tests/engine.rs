@@ -10,7 +10,7 @@ use crate::test_util::{open_engine, replicator};
 fn standalone_engine(data_dir: Option<&Path>) -> Arc<Engine> {
     let mut set = PolicySet::default();
     let mut policy = Policy::new("2/hour".parse::<Limit>().unwrap());
-    policy.durability = Durability::Process;
+    policy.durability = Some(Durability::Process);
     let mut trial = policy.clone();
     (trial.shadow, trial.on_failure) = (true, OnFailure::Allow);
     set.policies.insert("api".to_owned(), policy);

@@ -61,7 +61,7 @@ fn a_commit_that_is_not_taken_yet_or_is_in_doubt_is_not_named() {
 #[tokio::test]
 async fn the_owners_own_copy_comes_first() {
     let mut policy = Policy::new("2/hour".parse::<Limit>().unwrap());
-    policy.durability = Durability::Fsync;
+    policy.durability = Some(Durability::Fsync);
     let mut set = PolicySet::default();
     set.policies.insert("api".to_owned(), policy);
     let dir = tempfile::tempdir().unwrap();

@@ -60,7 +60,7 @@ fn policies() -> PolicySet {
     let mut set = PolicySet::default();
     for durability in [Durability::Process, Durability::Fsync] {
         let mut policy = Policy::new("1000/hour".parse::<Limit>().unwrap());
-        policy.durability = durability;
+        policy.durability = Some(durability);
         set.policies.insert(format!("{durability:?}"), policy);
     }
     set
