@@ -44,3 +44,4 @@ mod tiers;
 mod tokens;
 #[cfg(feature = "otlp")]
 mod traces;
+mod undone_edits;

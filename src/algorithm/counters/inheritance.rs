@@ -17,9 +17,7 @@
 //! lapses no later.
 //!
 //! It may count less, so switching back and forth would erase usage. That is why the old counters
-//! are [retired](crate::key_state) instead of dropped. A key without overrides that only gets other
-//! windows retires nothing, because a window that an admin removes from a policy and adds again
-//! counts as new.
+//! are [retired](crate::key_state) instead of dropped.
 //!
 //! Two changes *continue* the old counter, with all of its usage: a window that keeps its length,
 //! and one token bucket to another.

@@ -182,8 +182,13 @@ impl KeyState {
         context: &LimitContext<'_>,
     ) {
         let now = context.now;
-        // A compact key that only gets other windows stays compact, and so retires no counter.
-        if self.extended().is_some() || !self.can_be_compact(limits, keeps_name, now) {
+        // Only the extended form can retire a counter. An inline limit's windows are not retired,
+        // because their successors continue them.
+        let retires_window = dating != Dating::End && self.loses_window(limits, now);
+        if self.extended().is_some()
+            || retires_window
+            || !self.can_be_compact(limits, keeps_name, now)
+        {
             self.make_extended().change_limits(limits, dating, context);
         }
         // This asks again, because a counter may just have been retired, or have returned.
@@ -469,6 +474,15 @@ impl KeyState {
             state.to_mut().ensure_counters(limits, context);
         }
         state
+    }
+
+    /// Whether a compact key still counts permits, and has a window of a length that `limits` lack.
+    fn loses_window(&self, limits: &Limits, now: SlotTime) -> bool {
+        let is_kept = |old: WindowSpec| {
+            let mut new = limits.as_slice().iter();
+            new.any(|limit| limit.window_ms() == old.window_ms)
+        };
+        !self.0.windows().all(is_kept) && self.counts_expire_at() > now
     }
 
     /// Whether the key has nothing to remember but the buckets of sliding windows.

@@ -285,13 +285,7 @@ impl ExactLog {
                 customer.node.charge(0, cost).unwrap().unwrap();
                 self.push(customer, cost, Vec::new());
             }
-            Event::ChangeFile(new) => {
-                let old = std::mem::replace(&mut customer.node.limits, new.clone());
-                let removed = old.as_slice().iter();
-                for limit in removed.filter(|limit| !new.as_slice().contains(limit)) {
-                    self.forget_window(*limit);
-                }
-            }
+            Event::ChangeFile(new) => customer.node.limits = new,
             Event::JoinTier(limits) => {
                 customer.join_tier(limits.clone());
                 self.tier = Some(limits);
@@ -313,14 +307,6 @@ impl ExactLog {
                 customer.node.commit();
                 customer.node.restart();
             }
-        }
-    }
-
-    /// A window that leaves the policy file counts as new if it returns.
-    fn forget_window(&mut self, removed: Limit) {
-        for entry in &mut self.entries {
-            let limits = &mut entry.granted_under;
-            limits.retain(|&limit| !are_windows_of_one_length(limit, removed));
         }
     }
 
