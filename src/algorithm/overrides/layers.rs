@@ -325,6 +325,17 @@ impl Layers {
         self.temporary.take_if(|stored| stored.expiry.time() <= now);
     }
 
+    /// When a layer or a block has last ended, of those that have not been dropped yet.
+    pub fn last_ended(&self, now: SlotTime) -> Option<SlotTime> {
+        let ends = [
+            self.blocks.admin_until(),
+            self.blocks.pause_until,
+            self.blocks.denial.map(|block| block.until),
+            self.temporary.as_ref().map(|stored| stored.expiry.time()),
+        ];
+        ends.into_iter().flatten().filter(|&end| end <= now).max()
+    }
+
     /// When the last layer expires.
     pub(crate) fn expires_at(&self) -> SlotTime {
         let blocked_until = self.blocks.until().unwrap_or(SlotTime::ZERO);

@@ -2,7 +2,8 @@
 //! compactions.
 //!
 //! A node is *idle* while its last checkpoint holds every change. It then writes nothing, except
-//! for one checkpoint every few minutes.
+//! for one checkpoint every few minutes, and one after a block or a temporary override has ended.
+//! Those store the clocks, so that what has ended does not apply again after a reboot.
 //!
 //! # Spread checkpoints
 //!
@@ -18,6 +19,7 @@ use ratelimit_algorithm::StartupClocks;
 use ratelimit_config::StorageConfig;
 use ratelimit_core::protocol::admin::DiskSpace;
 use ratelimit_core::runtime::spawn_blocking;
+use ratelimit_core::types::SlotTime;
 use tokio::task::JoinHandle;
 
 use crate::engine::Engine;
@@ -62,6 +64,8 @@ pub(super) struct Tick {
     pub(super) new_keys: u64,
     pub(super) disk_space: Option<DiskSpace>,
     pub(super) eviction_requested: bool,
+    /// When a block or a temporary override is last known to have ended, by the node's clock.
+    pub(super) last_layer_end: SlotTime,
 }
 
 /// How soon a checkpoint is needed.
@@ -93,6 +97,8 @@ pub(crate) struct Checkpointer {
     running: Option<Checkpoint<CheckpointCursor>>,
     /// The tick at which the last checkpoint began, or 0 before the first.
     checkpointed_tick: u64,
+    /// The node's clock at that tick.
+    checkpointed_at: SlotTime,
     /// The bytes that had been committed when the last checkpoint began.
     checkpointed_bytes: u64,
     /// The bytes that had been committed where the WAL starts, which is where the last finished
@@ -120,6 +126,7 @@ impl Checkpointer {
             rows_per_tick: ROWS_PER_TICK,
             running: None,
             checkpointed_tick: 0,
+            checkpointed_at: SlotTime::ZERO,
             checkpointed_bytes: 0,
             wal_start_bytes: (states.recovered_entries() == 0).then_some(0),
             stamp: None,
@@ -169,6 +176,7 @@ impl Checkpointer {
         }
         if plan.begins_checkpoint {
             self.checkpointed_tick = tick.number;
+            self.checkpointed_at = states.now();
             self.checkpointed_bytes = committed_bytes;
             let committer = states.committer();
             self.running = Some(Checkpoint::begin(committer.source(), committer.committed()));
@@ -190,10 +198,11 @@ impl Checkpointer {
         }
     }
 
-    const fn scheduled_need(&self, tick: Tick, changed_bytes: u64) -> Need {
+    fn scheduled_need(&self, tick: Tick, changed_bytes: u64) -> Need {
         let ticks_waited = tick.number - self.checkpointed_tick;
         match changed_bytes {
             0 if ticks_waited >= TICKS_PER_IDLE_CHECKPOINT => Need::Due,
+            0 if tick.last_layer_end > self.checkpointed_at => Need::Due,
             0 => Need::Idle,
             _ if ticks_waited >= self.ticks_per_checkpoint => Need::Due,
             _ if changed_bytes >= self.bytes_per_checkpoint => Need::Due,

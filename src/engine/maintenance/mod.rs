@@ -131,7 +131,7 @@ impl<'a> Maintenance<'a> {
         let engine = self.engine;
         let states = engine.states();
         self.ticks += 1;
-        let tick = Tick {
+        let mut tick = Tick {
             number: self.ticks,
             new_keys: engine
                 .table()
@@ -139,10 +139,12 @@ impl<'a> Maintenance<'a> {
                 .saturating_sub(self.keys_after_sweep),
             disk_space: engine.disk_space().latest(),
             eviction_requested,
+            last_layer_end: SlotTime::ZERO,
         };
 
         self.watch_wall_clock();
         self.drop_expired(tick, states.now());
+        tick.last_layer_end = self.sweep.last_layer_end();
         self.conceal_secret_keys();
         if self.can_write() {
             // The fail-stop latch logs any failure.

@@ -29,11 +29,18 @@ pub(crate) struct SweepBudget {
 #[derive(Debug, Default)]
 pub(crate) struct Sweep {
     cursor: TableCursor,
+    last_layer_end: SlotTime,
 }
 
 impl Sweep {
     pub(crate) fn is_between_laps(&self) -> bool {
         self.cursor.is_at_start()
+    }
+
+    /// The latest end of a block or a temporary override that the sweep has passed, by the node's
+    /// clock.
+    pub(crate) const fn last_layer_end(&self) -> SlotTime {
+        self.last_layer_end
     }
 
     /// Sweeps until the budget is spent or the lap ends. Returns the number of states dropped.
@@ -51,6 +58,9 @@ impl Sweep {
                 let mut expired = Vec::<StateId>::new();
                 for record in stripe.records().range(hashes) {
                     visited += 1;
+                    if let Some(ms) = stripe.layer_ended_ms_ago(record) {
+                        self.last_layer_end = self.last_layer_end.max(now.minus_ms(ms));
+                    }
                     if evictor.can_drop(stripe, record) {
                         expired.push(record.id);
                     }

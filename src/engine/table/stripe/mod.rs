@@ -585,6 +585,15 @@ impl Stripe {
         self.expires_at(record) <= self.slot_time(record.id.slot())
     }
 
+    /// How long ago one of the key's blocks or temporary overrides has last ended, if any has.
+    pub(super) fn layer_ended_ms_ago(&self, record: &StateRecord) -> Option<u64> {
+        if !record.state.has_layers() {
+            return None;
+        }
+        let now = self.slot_time(record.id.slot());
+        Some(now.ms_since(record.state.layers().last_ended(now)?))
+    }
+
     /// Whether the store may have live states of the slot that are not in memory.
     pub(super) fn has_evicted(&self, slot: Slot) -> bool {
         self.slots.has_evicted(slot, self.slot_time(slot))
