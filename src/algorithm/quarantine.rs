@@ -1,7 +1,8 @@
 //! How long a key gets no grants after its counts were lost.
 
 use ratelimit_core::policy::{
-    Algorithm, Limit, MAX_LEASE_MS, MAX_RESERVATION_TTL, MAX_WINDOW_MS, Policy,
+    Algorithm, Durability, Limit, Limits, MAX_LEASE_MS, MAX_RESERVATION_TTL,
+    MAX_UNSYNCED_WINDOW_MS, MAX_WINDOW_MS, Policy,
 };
 use ratelimit_core::types::SlotTime;
 
@@ -19,6 +20,9 @@ pub struct Quarantine {
     /// that. Overrides do not heal, so this outlasts `until`. Until then, an `unlimited` override
     /// does not exempt its key, because the commit that revoked it may be among the lost ones.
     pub overrides_lost: bool,
+    /// When a slot last lost the grants that were not synced. That [concerns only some
+    /// keys](Self::losses_under), for a minute at most, so it must not prolong the loss above.
+    pub power_lost_at: Option<SlotTime>,
 }
 
 /// The latest end of a [`Quarantine`], whatever a key's limits are. Later ends compare as greater.
@@ -54,6 +58,17 @@ impl Quarantine {
             since,
             until: QuarantineEnd::At(until),
             overrides_lost: false,
+            power_lost_at: None,
+        }
+    }
+
+    /// The loss of nothing but the grants that were not synced.
+    pub const fn after_power_loss(at: SlotTime) -> Self {
+        Self {
+            since: SlotTime::ZERO,
+            until: QuarantineEnd::At(SlotTime::ZERO),
+            overrides_lost: false,
+            power_lost_at: Some(at),
         }
     }
 
@@ -75,13 +90,13 @@ impl Quarantine {
     #[must_use]
     pub fn acknowledged(self) -> Self {
         Self {
-            since: self.since,
             until: if self.until == QuarantineEnd::RestoreAcknowledged {
                 Self::new(self.since).until
             } else {
                 self.until
             },
             overrides_lost: false,
+            ..self
         }
     }
 
@@ -93,12 +108,38 @@ impl Quarantine {
     }
 
     /// When the loss can be forgotten.
-    pub const fn expires_at(self) -> SlotTime {
+    pub fn expires_at(self) -> SlotTime {
         if self.overrides_lost {
-            SlotTime::NEVER
-        } else {
-            self.until.time()
+            return SlotTime::NEVER;
         }
+        let losses = self.unsynced_loss().into_iter();
+        losses
+            .map(|loss| loss.until)
+            .fold(self.until, Ord::max)
+            .time()
+    }
+
+    /// The losses that may have taken counts of `limit`, which is one of a key's `limits` under
+    /// `policy`.
+    ///
+    /// A power loss takes nothing from a key whose grants are synced, and a policy that names its
+    /// durability has accepted what it loses. Nor does it hold up a concurrency limit, whose lost
+    /// reservations are no longer open.
+    pub fn losses_under(
+        self,
+        limit: Limit,
+        limits: &Limits,
+        policy: &Policy,
+    ) -> impl Iterator<Item = Self> + use<> {
+        let is_unsynced =
+            policy.durability.is_none() && policy.durability_for(limits) != Durability::Fsync;
+        let is_at_risk = is_unsynced && limit.algorithm() != Algorithm::Concurrency;
+        std::iter::once(self).chain(self.unsynced_loss().filter(|_| is_at_risk))
+    }
+
+    fn unsynced_loss(self) -> Option<Self> {
+        let since = self.power_lost_at?;
+        Some(Self::with_window(since, MAX_UNSYNCED_WINDOW_MS))
     }
 
     /// The time left, or 0, for a key whose longest sliding window is `window_ms`. That includes
@@ -140,6 +181,7 @@ impl Quarantine {
             since: self.since.max(other.since),
             until: self.until.max(other.until),
             overrides_lost: self.overrides_lost || other.overrides_lost,
+            power_lost_at: self.power_lost_at.max(other.power_lost_at),
         }
     }
 }

@@ -127,7 +127,7 @@ impl Engine {
         let engine = Self {
             resolver: Resolver::new(&recovered.info, &quarantine),
             info: recovered.info,
-            versions: recovered.versions,
+            versions: Arc::clone(&recovered.versions),
             keys: KeyAccess::new(&states, &quorum, &quarantine, &checker),
             recorder: DecisionRecorder::new(&checker),
             checker,
@@ -136,6 +136,7 @@ impl Engine {
                 Arc::clone(&states),
                 Arc::clone(&quarantine),
                 Arc::clone(&waiters),
+                recovered.versions,
             ),
             waiters,
             states,
@@ -478,7 +479,7 @@ impl Engine {
         &self.incomplete_slots
     }
 
-    /// Whether a copy that a power loss has truncated may be served without a quarantine.
+    /// Whether a copy that a power loss has truncated may be served without a quarantine of all keys.
     pub fn accepts_truncated_data(&self) -> bool {
         self.after_power_loss == AfterPowerLoss::Accept
     }

@@ -10,18 +10,19 @@ use ratelimit_algorithm::Quarantine;
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::CommitEvent;
 use ratelimit_core::types::{
-    Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId,
+    ClusterVersion, Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId,
 };
 
 use crate::request::wait::WaitQueues;
 use crate::state::quarantine::QuarantineManager;
 use crate::state::state_store::{StateStore, SurvivingRows};
+use crate::state::version_gate::VersionGate;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::replicated::{QueuedRecord, ReplicatedRecord};
 use crate::storage::store::{SlotWrite, Store, StoreError, StoreOp};
 use crate::table::codec::commit_record::{CommitHeader, SlotGroup, write_groups};
 use crate::table::codec::manifest::{InstalledSlot, SlotManifest};
-use crate::table::codec::{Row, quarantine_row};
+use crate::table::codec::{Row, decode_row, quarantine_row};
 use crate::table::{
     FuzzySnapshot, GroupOutcome, NotInstalled, PreparedSlot, ReplicaApplier, Table, TableLoadError,
     Tenure,
@@ -41,6 +42,8 @@ pub struct Installation {
     /// The highest slot time that the state has seen.
     pub clock: SlotTime,
     pub state: SlotSource,
+    /// Whether a quorum has lost power, so that the state may lack grants that were not synced.
+    pub is_truncated: bool,
 }
 
 /// Where the state of an [`Installation`] comes from.
@@ -84,6 +87,7 @@ pub struct SlotManager {
     states: Arc<StateStore>,
     quarantine: Arc<QuarantineManager>,
     waiters: Arc<WaitQueues>,
+    versions: Arc<VersionGate>,
 }
 
 impl SlotManager {
@@ -91,11 +95,13 @@ impl SlotManager {
         states: Arc<StateStore>,
         quarantine: Arc<QuarantineManager>,
         waiters: Arc<WaitQueues>,
+        versions: Arc<VersionGate>,
     ) -> Self {
         Self {
             states,
             quarantine,
             waiters,
+            versions,
         }
     }
 
@@ -198,10 +204,11 @@ impl SlotManager {
             acceptor_state,
             mut clock,
             state,
+            is_truncated,
         } = installation;
         let table = self.table();
         // `None` keeps the rows that this node has.
-        let rows = match state {
+        let mut rows = match state {
             SlotSource::Local if table.slots().contains(slot) => None,
             SlotSource::Local => Some(Vec::new()),
             SlotSource::Rows(rows) => Some(rows),
@@ -211,6 +218,14 @@ impl SlotManager {
             }
             SlotSource::LostExcept(rows) => Some(with_quarantine(slot, rows, clock)),
         };
+        if is_truncated && self.versions.active() >= ClusterVersion::V2 {
+            match &mut rows {
+                Some(rows) => add_power_loss(slot, rows, clock),
+                None => {
+                    self.add_local_power_loss(slot, clock.max(table.slots().time(slot, now)))?;
+                }
+            }
+        }
 
         let position = Position { epoch, index };
         let (prepared, manifest) = if let Some(rows) = &rows {
@@ -243,6 +258,15 @@ impl SlotManager {
             manifest,
         };
         Ok((write, pending))
+    }
+
+    /// Records a power loss in the state that this node has. The installation's sync covers it.
+    fn add_local_power_loss(&self, slot: Slot, at: SlotTime) -> Result<(), StorageFailed> {
+        let source = self.states.committer().source();
+        self.states.row_writer().save(source, |rows| {
+            rows.push(self.table().quarantines().add_power_loss(slot, at));
+        })?;
+        Ok(())
     }
 
     /// Everything that this node can still read of a slot.
@@ -457,6 +481,21 @@ fn with_quarantine(slot: Slot, rows: Vec<Row>, lost_at: SlotTime) -> Vec<Row> {
     let mut rows = BTreeMap::from_iter(rows);
     rows.insert(id, quarantine_row(id, quarantine));
     rows.into_iter().collect()
+}
+
+/// Records a power loss in the rows of a slot, beside any quarantine that it has.
+fn add_power_loss(slot: Slot, rows: &mut Vec<Row>, at: SlotTime) {
+    let id = StateId::first_in_slot(slot);
+    let loss = Quarantine::after_power_loss(at);
+    match rows.iter_mut().find(|(other, _)| *other == id) {
+        None => rows.insert(0, (id, quarantine_row(id, loss))),
+        Some((_, row)) => {
+            // A row that cannot be decoded stays, and fails the installation.
+            if let Some(earlier) = decode_row(id, row).ok().and_then(|row| row.quarantine) {
+                *row = quarantine_row(id, earlier.merge(loss));
+            }
+        }
+    }
 }
 
 /// Replicated slot groups that are in the table and on their way to the WAL.

@@ -230,6 +230,7 @@ pub fn joins(owner: &Engine) -> NodeRole {
 
 pub fn install(engine: &Engine, epoch: Epoch, index: u64, state: impl Fn() -> SlotSource) {
     let installations = all().map(|slot| Installation {
+        is_truncated: false,
         slot,
         index,
         acceptor_state: Vec::new(),

@@ -120,7 +120,11 @@ impl World {
         policies: &str,
         configure: impl Fn(&mut NodeOptions) + 'static,
     ) -> Self {
-        let environment = Rc::default();
+        let environment = Rc::<Environment>::default();
+        environment
+            .history
+            .borrow_mut()
+            .record_first_version(version);
         let client_machine = Machine::new(CLIENT_MACHINE, &environment);
         let authority = machine::enter(&client_machine, || CertificateAuthority::create("sim"))
             .expect("the name is valid");

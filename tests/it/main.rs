@@ -29,6 +29,7 @@ mod mutations;
 mod outcomes;
 mod packaging;
 mod permissions;
+mod power_loss;
 mod preauth;
 mod reference;
 mod reload;

@@ -68,7 +68,7 @@ pub(crate) struct ConsensusConfig {
     pub(crate) max_concurrent_catch_ups: usize,
     /// Interval between anti-entropy digests. Each goes to one peer.
     pub(crate) digest_interval: Duration,
-    /// Whether this node's truncated data may be served without a quarantine, as its setting
+    /// Whether this node's truncated data may be served without a quarantine of all keys, as
     /// `after_power_loss` says.
     pub(crate) accepts_truncated_data: bool,
 }

@@ -191,6 +191,8 @@ pub struct InstallRequest {
     pub index: u64,
     /// Where the slot clock resumes: the highest slot time that the data has seen (T5).
     pub clock: SlotTime,
+    /// Whether a quorum has lost power, so that the data may lack grants that were not synced (T5).
+    pub is_truncated: bool,
     /// Written atomically with the data.
     pub acceptor_state: AcceptorState,
 }

@@ -121,8 +121,9 @@
 //!   Enforced by `proposal::evaluate_promises`.
 //! - **T5** From a quorum of replicas with complete data, it takes the data with the highest
 //!   position, and the highest slot clock of that epoch. If all have replied and no quorum is
-//!   complete, truncated data counts too. Failing that, the slot is quarantined, and starts from
-//!   the usable data with the highest position, or else from what the proposer can read of its own.
+//!   complete, truncated data counts too, and the limits that were not synced are quarantined.
+//!   Failing that, the whole slot is quarantined, and starts from the usable data with the highest
+//!   position, or else from what the proposer can read of its own.
 //!   Enforced by `proposal::evaluate_promises` and `SlotProposal::recover_from_loss`.
 //! - **T6** It installs that data at a quorum of the new replicas. If the replica set does not
 //!   change, installing it locally is enough.

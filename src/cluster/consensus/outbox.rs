@@ -75,11 +75,20 @@ impl TaskIds {
 #[derive(Debug)]
 struct QueuedInstall {
     data: FetchedSlot,
+    is_truncated: bool,
     /// In forced recovery, the configuration to store as chosen.
     forced: Option<SlotConfig>,
 }
 
 impl QueuedInstall {
+    const fn new(data: FetchedSlot) -> Self {
+        Self {
+            data,
+            is_truncated: false,
+            forced: None,
+        }
+    }
+
     fn resolve(self, table: &SlotTable) -> InstallRequest {
         let mut acceptor_state = *table.state(self.data.slot);
         if let Some(forced) = self.forced {
@@ -92,6 +101,7 @@ impl QueuedInstall {
             source: self.data.source,
             index: self.data.position.index,
             clock: self.data.clock,
+            is_truncated: self.is_truncated,
             acceptor_state,
         }
     }
@@ -112,7 +122,15 @@ impl Outbox {
 
     /// Installs a proposer's data, or the snapshot of a catch-up.
     pub(super) fn install(&mut self, data: FetchedSlot) -> TaskId {
-        self.push_install(data, None)
+        self.push_install(QueuedInstall::new(data))
+    }
+
+    /// Installs a proposer's data that may lack grants which were not synced.
+    pub(super) fn install_truncated(&mut self, data: FetchedSlot) -> TaskId {
+        self.push_install(QueuedInstall {
+            is_truncated: true,
+            ..QueuedInstall::new(data)
+        })
     }
 
     /// Installs what is left of a slot and stores `config` as chosen, without a quorum.
@@ -124,15 +142,18 @@ impl Outbox {
             position: Position { epoch, index: 0 },
             clock: SlotTime::ZERO,
         };
-        self.push_install(data, Some(config))
+        self.push_install(QueuedInstall {
+            forced: Some(config),
+            ..QueuedInstall::new(data)
+        })
     }
 
-    fn push_install(&mut self, data: FetchedSlot, forced: Option<SlotConfig>) -> TaskId {
+    fn push_install(&mut self, install: QueuedInstall) -> TaskId {
         let task = self
             .installs
-            .entry(data.position.epoch)
+            .entry(install.data.position.epoch)
             .or_insert_with(|| self.task_ids.new_task());
-        task.slots.push(QueuedInstall { data, forced });
+        task.slots.push(install);
         task.id
     }
 

@@ -88,8 +88,8 @@ pub(super) struct SlotProposal {
 
     /// The position of the selected data (T5), or `None` if no replica has any.
     data_position: Option<Position>,
-    /// Whether no quorum vouches for that data, so that it is installed with a quarantine (T5).
-    is_data_lost: bool,
+    /// What that data may lack, which is quarantined when it is installed (T5).
+    loss: Loss,
     /// The slot clock to resume from (T5).
     clock: SlotTime,
     /// Whether the local acceptance was written together with the data.
@@ -100,6 +100,17 @@ pub(super) struct SlotProposal {
     /// Unacknowledged `Accept`s as `(acceptor, version)`, in the order sent. Replies carry no
     /// version, and a late reply to one proposal must not count for the next.
     accepts_in_flight: Vec<(NodeId, u64)>,
+}
+
+/// What the data that a proposal has selected may lack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Loss {
+    /// Every quorum has a replica with complete data.
+    Nothing,
+    /// A quorum has data, but some of it was truncated by a power loss.
+    Unsynced,
+    /// No quorum has usable data.
+    Anything,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -158,8 +169,7 @@ enum PrepareResult {
 ///
 /// Suppose that all three replicas lose power, and come back with commits up to 7, 9 and 8. A
 /// commit that a quorum had synced has survived on that quorum, so the copy at 9 has it. Only
-/// unsynced grants can be missing, which a single node would have lost too. `tests/model` checks
-/// this.
+/// unsynced grants can be missing, which are quarantined. `tests/model` checks this.
 fn evaluate_promises(
     base: &SlotConfig,
     promises: &[(NodeId, SlotPromise)],
@@ -240,6 +250,15 @@ fn evaluate_promises(
         })
 }
 
+/// Whether a grant can have been acknowledged without any of the replicas whose data is complete.
+fn may_have_lost_grants(base: &SlotConfig, promises: &[(NodeId, SlotPromise)]) -> bool {
+    let may_lack_grants = |replica| {
+        let mut promises = promises.iter();
+        !promises.any(|(node, promise)| *node == replica && promise.is_complete())
+    };
+    base.replicas.has_quorum(may_lack_grants)
+}
+
 impl SlotProposal {
     /// Creates a proposal that waits for the local acceptor's promise.
     pub(super) const fn new(
@@ -262,7 +281,7 @@ impl SlotProposal {
             interrupted: Vec::new(),
             promises: Vec::new(),
             data_position: None,
-            is_data_lost: false,
+            loss: Loss::Nothing,
             clock: SlotTime::ZERO,
             accepted_with_install: false,
             adopt_requested: Vec::new(),
@@ -422,7 +441,18 @@ impl SlotProposal {
         {
             return None;
         }
-        match self.prepare_result(cx) {
+        let result = self.prepare_result(cx);
+        self.loss = match result {
+            PrepareResult::Wait | PrepareResult::Finish(_) => Loss::Nothing,
+            PrepareResult::DataLost { .. } => Loss::Anything,
+            _ if may_have_lost_grants(&self.base, &self.promises) => Loss::Unsynced,
+            PrepareResult::UseLocal { .. } | PrepareResult::Fetch { .. } => Loss::Nothing,
+        };
+        if self.loss != Loss::Nothing && !self.avoid_adoption(cx) {
+            return Some(ProposalOutcome::Failed);
+        }
+
+        match result {
             PrepareResult::Wait => None,
             PrepareResult::Finish(proposed) => {
                 self.phase = ProposalPhase::Finishing(Tally {
@@ -456,6 +486,15 @@ impl SlotProposal {
         }
     }
 
+    /// After a loss, no other copy has the quarantine, so none can adopt the epoch. This keeps the
+    /// current replica set if necessary. Returns whether a local install is then enough (T6).
+    fn avoid_adoption(&mut self, cx: &RoleContext) -> bool {
+        if !self.is_local_install_enough() && self.base.replicas.contains(cx.me()) {
+            self.new_replicas = NewReplicas::Unchanged;
+        }
+        self.is_local_install_enough()
+    }
+
     /// Restarts the slot in quarantine, from the copy of `survivor` or else from what is left of
     /// the local one (T5).
     fn recover_from_loss(
@@ -469,15 +508,6 @@ impl SlotProposal {
             return Some(ProposalOutcome::Failed);
         }
 
-        // New replicas have no data to adopt, so keep the current replica set if possible.
-        if !self.is_local_install_enough() && is_replica {
-            self.new_replicas = NewReplicas::Unchanged;
-        }
-        if !self.is_local_install_enough() {
-            return Some(ProposalOutcome::Failed);
-        }
-
-        self.is_data_lost = true;
         self.data_position = survivor.map(|(_, position)| position);
         match survivor {
             Some((from, position)) if from != cx.me() => {
@@ -527,7 +557,7 @@ impl SlotProposal {
         match fetched.remove(&self.slot) {
             Some(data) if Some(data.position) == self.data_position => {
                 let source = match data.source {
-                    source if !self.is_data_lost => source,
+                    source if self.loss != Loss::Anything => source,
                     SlotSource::Local | SlotSource::Lost => SlotSource::Lost,
                     SlotSource::Rows(rows) | SlotSource::LostExcept(rows) => {
                         SlotSource::LostExcept(rows)
@@ -560,7 +590,7 @@ impl SlotProposal {
 
         cx.slots_mut()
             .set_completeness(slot, Completeness::Complete);
-        let task = cx.outbox().install(FetchedSlot {
+        let data = FetchedSlot {
             slot,
             source,
             position: Position {
@@ -568,7 +598,11 @@ impl SlotProposal {
                 index: 0,
             },
             clock: self.clock,
-        });
+        };
+        let task = match self.loss {
+            Loss::Unsynced => cx.outbox().install_truncated(data),
+            Loss::Nothing | Loss::Anything => cx.outbox().install(data),
+        };
         self.phase = ProposalPhase::Installing { task };
         None
     }
@@ -602,7 +636,7 @@ impl SlotProposal {
     /// replica that has promised with different data is skipped and catches up later.
     fn send_adopt_epoch(&mut self, cx: &mut RoleContext) {
         // After a loss, the other copies lack the quarantine.
-        if self.is_data_lost {
+        if self.loss != Loss::Nothing {
             return;
         }
         let Some(position) = self.data_position else {
@@ -957,6 +991,25 @@ mod tests {
         PrepareResult::DataLost {
             survivor: Some((node(survivor), promise(9, 4, 0).position())),
             clock: SlotTime::from_ms(clock),
+        }
+    }
+
+    #[test]
+    fn grants_may_be_lost_only_if_a_whole_quorum_has_lost_power() {
+        for (replicas, truncated_copies, expected) in
+            [(3, 1, false), (3, 2, true), (2, 1, false), (2, 2, true)]
+        {
+            let nodes: Vec<_> = (1..=replicas).map(node).collect();
+            let base = SlotConfig {
+                replicas: Replicas::from_nodes(&nodes),
+                ..config(5, epoch(9, 1))
+            };
+            let mut promises: Vec<_> = nodes.iter().map(|&it| (it, promise(9, 4, 70))).collect();
+            for (_, promise) in &mut promises[..truncated_copies] {
+                *promise = truncated(promise);
+            }
+            let may_be_lost = may_have_lost_grants(&base, &promises);
+            assert_eq!(may_be_lost, expected, "{truncated_copies} of {replicas}");
         }
     }
 

@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn each_stage_of_an_upgrade_is_shown_and_leaves_the_cluster_healthy() {
-        let next = ClusterVersion::INVENTED;
+        let next = ClusterVersion::V2;
         let mut replies = replicated(3);
         assert_eq!(notice(&replies), "");
 

@@ -15,11 +15,14 @@ impl ClusterVersion {
     /// The formats of the first release.
     pub const V1: Self = Self(1);
 
+    /// A slot's quarantine can record a power loss.
+    pub const V2: Self = Self(2);
+
     /// The oldest version that this release supports.
     pub const OLDEST: Self = Self::V1;
 
     /// The newest version that this release supports.
-    pub const NEWEST: Self = Self::V1;
+    pub const NEWEST: Self = Self::V2;
 
     /// A next version that exists only in test builds, so that upgrades are tested before a release
     /// needs one.

@@ -18,15 +18,14 @@
 //! crash of the process. That loses no commit, because the kernel still had the writes.
 //!
 //! An unclean close under another boot id counts as a power loss. The commits since the last sync,
-//! about a second's worth, may be missing. Overrides and grants with durability `fsync` are safe,
-//! because they are synced before they are acknowledged. What happens to a slot depends on its
-//! replicas, and on the setting `after_power_loss`:
+//! about a second's worth, may be missing. Overrides and [synced
+//! grants](ratelimit_core::policy::Policy::durability_for) are safe.
 //!
-//! | the slot | `accept`, the default | `quarantine` |
-//! |---|---|---|
-//! | has no other replica | is served with the counts that survived, after a warning | is quarantined |
-//! | has a quorum of intact replicas | is restored from them | is restored from them |
-//! | has other replicas that lost power too | resumes from the longest copy, once all are back | the same, but quarantined |
+//! A slot that has a quorum of intact replicas is restored from them. Any other resumes from its
+//! longest copy, once all of its replicas are back, and records the power loss. That
+//! [quarantines](ratelimit_algorithm::Quarantine::losses_under) the windows and buckets that were
+//! not synced, for a minute at most. With `after_power_loss = "quarantine"`, all of its keys are
+//! quarantined instead.
 //!
 //! # After damage
 //!

@@ -6,10 +6,11 @@
 //! | corrupt row | its slot | a quarantine row replaces it |
 //! | unreadable range of rows | every slot that the range touches | the rows are copied to new files |
 //! | lost commits | every slot of which this node has the only copy | a checkpoint, then a new WAL |
+//! | power loss | in those slots, the windows and buckets that were not synced | none |
 
 use ratelimit_config::AfterPowerLoss;
 use ratelimit_core::policy::MAX_WINDOW_MS;
-use ratelimit_core::types::{Slot, SlotSet, SlotTime, StateId};
+use ratelimit_core::types::{ClusterVersion, Slot, SlotSet, SlotTime, StateId};
 
 use crate::clock;
 use crate::error::EngineError;
@@ -30,6 +31,8 @@ pub(crate) struct Repair<'a> {
     source: &'a WalSource,
     fail_stop: &'a FailStop,
     held: &'a HeldSlots,
+    /// The active cluster version.
+    version: ClusterVersion,
     now: SlotTime,
 }
 
@@ -39,12 +42,14 @@ impl<'a> Repair<'a> {
         source: &'a WalSource,
         fail_stop: &'a FailStop,
         held: &'a HeldSlots,
+        version: ClusterVersion,
     ) -> Self {
         Self {
             store,
             source,
             fail_stop,
             held,
+            version,
             now: source.clock().read(clock::mono_now()),
         }
     }
@@ -61,6 +66,8 @@ impl<'a> Repair<'a> {
             // Overrides are synced before they are acknowledged, so only damage can lose them.
             let overrides_lost = report.lost_commits.is_some();
             self.quarantine_all(&reason, window_ms, overrides_lost)?;
+        } else if report.may_have_lost_power() && self.version >= ClusterVersion::V2 {
+            self.quarantine_unsynced()?;
         }
         self.repair_rows(report)?;
         if report.lost_commits.is_some() {
@@ -92,6 +99,21 @@ impl<'a> Repair<'a> {
             overrides_lost,
             "counts may have been lost; every key that no other node holds is quarantined {DURATION}"
         );
+        Ok(())
+    }
+
+    /// Records a power loss in every slot of which this node has the only copy.
+    fn quarantine_unsynced(&self) -> Result<(), EngineError> {
+        let table = self.table();
+        let record = |slot| {
+            let at = table.slots().time(slot, self.now);
+            table.quarantines().add_power_loss(slot, at)
+        };
+        let rows: Vec<_> = self.held.unreplicated().iter().map(record).collect();
+        if !rows.is_empty() {
+            self.store.put_states(&rows)?;
+            self.store.sync()?;
+        }
         Ok(())
     }
 
@@ -195,8 +217,9 @@ fn full_quarantine_reason(
     }
     tracing::warn!(
         ?after_power_loss,
-        "possible power loss (a reboot without a clean shutdown, or a failed sync): unsynced grants \
-         of policies with durability `process` may be missing"
+        "possible power loss (a reboot without a clean shutdown, or a failed sync): grants that \
+         were not synced may be missing; unless other replicas have them or their policy names a \
+         durability, their limits are unavailable for up to a minute"
     );
     (after_power_loss == AfterPowerLoss::Quarantine)
         .then(|| "the machine may have lost power".to_owned())

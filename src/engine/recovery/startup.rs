@@ -122,9 +122,8 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
 
     let quorum = Arc::new((hooks.new_quorum)(info.node, &table.replicated_slots));
     let source = WalSource::new(Arc::clone(&table), slot_clock, Arc::<Q>::clone(&quorum));
-    // No other node can restore the remaining slots. Damage quarantines them, and a power loss does
-    // if `after_power_loss` says so.
-    Repair::new(&*store, &source, &fail_stop, &held).run(
+    // No other node can restore the remaining slots. Whatever they may have lost is quarantined.
+    Repair::new(&*store, &source, &fail_stop, &held, versions.active()).run(
         &report,
         options.after_power_loss,
         window_ms,

@@ -21,6 +21,10 @@ use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::open::ensure_supported;
 use crate::storage::store::Store;
 
+/// Metadata key of the active version (a little-endian `u16`), which recovery needs before the
+/// catalog is loaded. It is absent at the oldest version.
+const ACTIVE_VERSION_KEY: &str = "active_version";
+
 /// Why a node cannot promise a version.
 #[derive(Debug, thiserror::Error)]
 pub enum PromiseError {
@@ -40,7 +44,7 @@ impl From<PromiseError> for EngineError {
 #[derive(Debug)]
 pub struct VersionGate {
     supported: ClusterVersion,
-    /// Locked while a promise is being stored.
+    /// Locked while a version is being stored.
     promised: Mutex<ClusterVersion>,
     active: AtomicU16,
     store: Arc<dyn Store>,
@@ -48,8 +52,7 @@ pub struct VersionGate {
 }
 
 impl VersionGate {
-    /// Reads the store's promise. A cluster node uses the oldest version until it has loaded its
-    /// catalog.
+    /// Reads the store's promise, and the version that was last active.
     pub(crate) fn load(
         store: &Arc<dyn Store>,
         fail_stop: &Arc<FailStop>,
@@ -65,7 +68,13 @@ impl VersionGate {
 
         let active = match options.role {
             NodeRole::Standalone => promised,
-            NodeRole::Bootstrap | NodeRole::Join { .. } => ClusterVersion::OLDEST,
+            NodeRole::Bootstrap | NodeRole::Join { .. } => {
+                let stored = store.meta(ACTIVE_VERSION_KEY)?;
+                let bytes = stored.and_then(|value| value.first_chunk().copied());
+                bytes.map_or(ClusterVersion::OLDEST, |bytes| {
+                    ClusterVersion(u16::from_le_bytes(bytes))
+                })
+            }
         };
         Ok(Arc::new(Self {
             supported: options.supported_version,
@@ -133,7 +142,14 @@ impl VersionGate {
     /// Promises `version`, and starts to use it. All other nodes must have promised it.
     pub fn activate(&self, version: ClusterVersion) -> Result<(), PromiseError> {
         self.promise(version)?;
-        self.active.fetch_max(version.0, Ordering::AcqRel);
+        let _promised = self.promised.lock();
+        if version > self.active() {
+            let stored = self
+                .store
+                .put_meta(ACTIVE_VERSION_KEY, &version.0.to_le_bytes());
+            stored.map_err(|error| self.fail_stop.trip(error))?;
+            self.active.store(version.0, Ordering::Release);
+        }
         Ok(())
     }
 }

@@ -59,6 +59,17 @@ impl<'a> Quarantines<'a> {
         (id, quarantine_row(id, merged))
     }
 
+    /// Records that a slot may have lost the grants that were not synced, before the slot time `at`.
+    /// Returns the row for the caller to store.
+    pub(crate) fn add_power_loss(self, slot: Slot, at: SlotTime) -> Row {
+        let id = StateId::first_in_slot(slot);
+        let mut stripe = self.stripes.lock(slot);
+        let merged = stripe
+            .quarantine_mut()
+            .insert(id, Quarantine::after_power_loss(at));
+        (id, quarantine_row(id, merged))
+    }
+
     /// Records that a quarantined slot may have lost its overrides too. Returns the row for the
     /// caller to store, unless that was already recorded.
     pub(crate) fn mark_overrides_lost(self, slot: Slot) -> Option<Row> {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use ratelimit_algorithm::{
     CalendarTime, KeyState, LimitContext, LimitUsage, OpenReservations, Quarantine,
 };
-use ratelimit_core::policy::{Limit, Limits, Policy};
+use ratelimit_core::policy::{Limits, Policy};
 use ratelimit_core::types::{Epoch, Slot, SlotTime, StateId};
 
 use super::Table;
@@ -150,8 +150,9 @@ impl<'a> SlotReader<'a> {
             zone: &policy.timezone,
             reset_day: 1,
         });
-        let limits = policy.all_limits().flat_map(Limits::as_slice);
-        self.require_unquarantined(limits, policy, &context)
+        policy
+            .all_limits()
+            .try_for_each(|limits| self.require_unquarantined(limits, policy, &context))
     }
 
     /// Returns the key's tier, and its usage of the limits that lie beneath any block. `name` is
@@ -185,21 +186,22 @@ impl<'a> SlotReader<'a> {
             return Err(KeyUnavailable::UntrustedClock);
         }
         // The key's own limits, or its own month, can last longer than any of its policy.
-        self.require_unquarantined(limits.as_slice().iter(), policy, &context)?;
+        self.require_unquarantined(limits, policy, &context)?;
 
         Ok((tier, key.state.usage(limits, &context)))
     }
 
-    fn require_unquarantined<'l>(
+    fn require_unquarantined(
         &self,
-        limits: impl Iterator<Item = &'l Limit>,
+        limits: &Limits,
         policy: &Policy,
         context: &LimitContext<'_>,
     ) -> Result<(), KeyUnavailable> {
         let mut retry_after_ms = 0;
-        for &limit in limits {
-            for quarantine in &self.quarantines {
-                retry_after_ms = retry_after_ms.max(quarantine.left_for(limit, policy, context));
+        for &limit in limits.as_slice() {
+            let quarantines = self.quarantines.iter();
+            for loss in quarantines.flat_map(|it| it.losses_under(limit, limits, policy)) {
+                retry_after_ms = retry_after_ms.max(loss.left_for(limit, policy, context));
             }
         }
         match retry_after_ms {

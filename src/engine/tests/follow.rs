@@ -211,6 +211,7 @@ async fn an_installed_snapshot_continues_from_its_position_after_a_restart() {
         .unwrap()
     {}
     let installation = Installation {
+        is_truncated: false,
         slot,
         index: 2,
         acceptor_state: Vec::new(),

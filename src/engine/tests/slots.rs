@@ -58,6 +58,7 @@ fn install_and_serve(
     let installations = Slot::all().map(|slot| {
         let (state, clock) = state(slot);
         Installation {
+            is_truncated: false,
             slot,
             index: 0,
             acceptor_state: b"register".to_vec(),
@@ -289,6 +290,7 @@ async fn a_failed_install_trips_the_fail_stop_latch_and_stores_nothing() {
     let engine = open_with(dir.path(), &policies(Durability::Process));
     let slot = Slot::new(9).unwrap();
     let installation = Installation {
+        is_truncated: false,
         slot,
         index: 0,
         acceptor_state: b"register".to_vec(),

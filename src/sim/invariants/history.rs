@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use ratelimit_core::policy::Durability;
-use ratelimit_core::types::SlotTime;
+use ratelimit_core::types::{ClusterVersion, SlotTime};
 
 use super::ErasedWrites;
 use crate::hardware::network::MachineId;
@@ -78,6 +78,8 @@ pub(crate) struct History {
     was_unreplicated: bool,
     /// Whether nodes quarantine what a power loss may have lost, so that no limit may be exceeded.
     quarantines: bool,
+    /// Whether the cluster has begun at a version that quarantines nothing after a power loss.
+    began_at_version_1: bool,
     /// Whether a random fault has put a wall clock beyond its error bound.
     has_wrong_clock: bool,
     /// Until this time, a node may not know that it has lost its slots.
@@ -206,6 +208,20 @@ impl History {
         self.was_replicated |= replicas > 1;
         self.was_unreplicated |= replicas == 1;
         self.quarantines = quarantines;
+    }
+
+    pub(crate) fn record_first_version(&mut self, version: ClusterVersion) {
+        self.began_at_version_1 = version == ClusterVersion::V1;
+    }
+
+    /// What a policy without a `durability` promises for its windows, buckets and quotas. A grant is
+    /// either synced or covered by a quarantine, which callers cannot tell apart by their limits.
+    pub(super) const fn default_durability(&self) -> Durability {
+        if self.began_at_version_1 {
+            Durability::Process
+        } else {
+            Durability::Fsync
+        }
     }
 
     /// For each journaled policy and each key that `is_selected`, the permits that its slot must

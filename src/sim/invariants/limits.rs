@@ -290,7 +290,11 @@ impl KeyHistory {
             .iter()
             .filter(is_within)
             .filter(|charge| {
-                !faults.may_have_lost(&self.key, Durability::Process, charge.counted.clone())
+                !faults.may_have_lost(
+                    &self.key,
+                    faults.default_durability(),
+                    charge.counted.clone(),
+                )
             })
             .map(|charge| charge.cost)
             .sum();
@@ -494,7 +498,11 @@ impl KeyHistory {
             .filter(|grant| has_fixed_limits || Some(grant.window) == newest_window)
             .filter(|grant| grant.is_within(interval))
             .filter(|grant| {
-                !faults.may_have_lost(&self.key, Durability::Process, grant.counted.clone())
+                !faults.may_have_lost(
+                    &self.key,
+                    faults.default_durability(),
+                    grant.counted.clone(),
+                )
             })
             .map(|grant| grant.cost - grant.refunded)
             .sum()

@@ -72,6 +72,16 @@ const WIDE_BUCKETS: LimitSpec = LimitSpec {
     }],
 };
 
+/// It is not synced, and takes longer to refill than a cluster takes to restart.
+const SLOW_BUCKET: LimitSpec = LimitSpec {
+    name: "slow-bucket",
+    fields: r#"limit = "1/s burst 50""#,
+    guarantees: &[Guarantee::Bucket {
+        burst: 50,
+        per_second: 1,
+    }],
+};
+
 /// Denies every check after a key's first.
 const CLOSED: LimitSpec = LimitSpec {
     name: "closed",
@@ -91,6 +101,10 @@ pub(crate) enum LimitScript {
     SkewedClock,
     /// A power loss takes the counts of each type of limit, and an admin sets a key's usage
     LostCounts,
+    /// A key's only replica loses power under the default durability
+    PowerLoss,
+    /// All three of its replicas do
+    Blackout,
     /// One of two holders stops renewing its permit, and tries again when that has expired
     AbandonedPermit,
     /// A holder is paused while its permit is on the way, and then cannot renew it
@@ -114,8 +128,18 @@ pub(crate) enum LimitScript {
 impl LimitScript {
     pub(crate) fn run(self) {
         let quarantines = self == Self::LostCounts;
-        let world = &mut World::start(3, &policy_file(), move |options| {
-            options.cluster.replicas = 1;
+        let replicas = if self == Self::Blackout { 3 } else { 1 };
+        let mut policies = policy_file();
+        if quarantines {
+            // A quota would otherwise be synced, and lose nothing.
+            for LimitSpec { name, .. } in [QUOTA, TWO_QUOTAS] {
+                let header = format!("[policy.{name}]\n");
+                policies =
+                    policies.replace(&header, &format!("{header}durability = \"process\"\n"));
+            }
+        }
+        let world = &mut World::start(3, &policies, move |options| {
+            options.cluster.replicas = replicas;
             if quarantines {
                 options.after_power_loss = AfterPowerLoss::Quarantine;
             }
@@ -125,13 +149,14 @@ impl LimitScript {
             }
         });
 
-        world.history().record_replicas(1, quarantines);
+        world.history().record_replicas(replicas, quarantines);
         match self {
             Self::Buckets => buckets(world),
             Self::Midnight => midnight(world),
             Self::SteppedClock => stepped_clock(world),
             Self::SkewedClock => skewed_clock(world),
             Self::LostCounts => lost_counts(world),
+            Self::PowerLoss | Self::Blackout => power_loss(world),
             Self::AbandonedPermit => abandoned_permit(world),
             Self::PausedHolder => paused_holder(world),
             Self::KilledOwner => killed_owner(world),
@@ -240,6 +265,26 @@ fn lost_counts(world: &mut World) {
         // gone.
         tokio::join!(check_counted, caller.reserve(EXCLUSIVE, KEY, 1, SECOND));
     });
+}
+
+/// A sync saves all earlier grants too, so each policy has a power loss of its own.
+fn power_loss(world: &mut World) {
+    for policy in [QUOTA, SLOW_BUCKET] {
+        with_client(world, async move |caller| use_up(caller, policy).await);
+        for id in world.machines() {
+            world.crash(id, Crash::PowerLoss);
+        }
+        for id in world.machines() {
+            world.start_node(id);
+        }
+        world.settle();
+        with_client(world, async move |caller| {
+            // The first response is lost if a proxy still uses its connection to the previous process.
+            for _ in 0..2 {
+                try_for_more(caller, policy).await;
+            }
+        });
+    }
 }
 
 fn abandoned_permit(world: &mut World) {
@@ -505,7 +550,15 @@ fn lose_grants_and_use_up(world: &mut World) {
 }
 
 fn policy_file() -> String {
-    let own = [FAST, DAILY, TWO_QUOTAS, EXCLUSIVE, WIDE_BUCKETS, CLOSED];
+    let own = [
+        FAST,
+        DAILY,
+        TWO_QUOTAS,
+        EXCLUSIVE,
+        WIDE_BUCKETS,
+        SLOW_BUCKET,
+        CLOSED,
+    ];
     limit_types::policy_file(&[&limit_types::POLICIES[..], &own].concat())
 }
 

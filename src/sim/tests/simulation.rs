@@ -414,6 +414,8 @@ mod limit_scripts {
         stepped_clock: "--limit-script stepped-clock",
         skewed_clock: "--limit-script skewed-clock",
         lost_counts: "--limit-script lost-counts",
+        power_loss_under_the_defaults: "--limit-script power-loss",
+        blackout_under_the_defaults: "--limit-script blackout",
         abandoned_permit: "--limit-script abandoned-permit",
         paused_holder: "--limit-script paused-holder",
         killed_owner: "--limit-script killed-owner",

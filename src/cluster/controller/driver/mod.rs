@@ -414,6 +414,7 @@ impl ConsensusDriver {
             acceptor_state: install.acceptor_state.encode(),
             clock: install.clock,
             state: install.source,
+            is_truncated: install.is_truncated,
         });
         self.engine
             .slots()

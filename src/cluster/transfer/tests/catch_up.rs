@@ -77,6 +77,7 @@ async fn receive(replica: &TestNode, owner: NodeId, slots: Vec<SlotRequest>) -> 
 
 fn install_and_follow(replica: &TestNode, epoch: Epoch, snapshots: Vec<FetchedSlot>) {
     let installations = snapshots.into_iter().map(|snapshot| Installation {
+        is_truncated: false,
         slot: snapshot.slot,
         index: snapshot.position.index,
         acceptor_state: vec![1],

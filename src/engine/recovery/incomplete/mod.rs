@@ -50,7 +50,7 @@ impl IncompleteSlots {
                 slots = truncated,
                 "replicated slots may have lost unsynced counts on this node and will be restored \
                  from other replicas; if those lost power too, the longest copy is used once all of \
-                 them are back, with its keys quarantined if after_power_loss says so"
+                 them are back, and what it may lack is quarantined"
             );
         }
         let invalid = self.slots.len() - truncated;

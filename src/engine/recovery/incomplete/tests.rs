@@ -138,7 +138,13 @@ async fn only_unreplicated_slots_are_quarantined_and_stay_so_after_a_restart() {
         ..intact()
     };
     let source = engine.committer().source();
-    let repair = Repair::new(&**engine.store(), source, engine.fail_stop(), &held);
+    let repair = Repair::new(
+        &**engine.store(),
+        source,
+        engine.fail_stop(),
+        &held,
+        engine.versions().active(),
+    );
     repair.run(&report, AfterPowerLoss::Quarantine, 0).unwrap();
     let denied = u64::from(SLOT_COUNT) - 1;
     assert_eq!(quarantined(&engine), denied);

@@ -181,9 +181,9 @@ impl QuarantineManager {
     /// slots are served from whatever has survived, so lost grants count towards no limit.
     pub async fn resume_after_loss(&self) -> Result<(), StorageFailed> {
         self.update(self.states.now(), |quarantine, _| Quarantine {
-            since: quarantine.since,
             until: QuarantineEnd::At(SlotTime::ZERO),
             overrides_lost: false,
+            ..quarantine
         });
         self.states.committer().flush().await
     }

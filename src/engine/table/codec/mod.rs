@@ -7,7 +7,8 @@
 //! quarantine row = crc32 (4) QUARANTINE_ROW (1) expires_at_ms (8) quarantine
 //! system row     = crc32 (4) SYSTEM_ROW (1) expires_at_ms (8; never) value
 //! value          = length (varint), then that many bytes
-//! quarantine     = since_ms (8) until_ms (8; never, after a restore) overrides lost (1)
+//! quarantine     = since_ms (8) until_ms (8; never, after a restore)
+//!                  flags (1: overrides lost, 2: power lost) [power_lost_at_ms (8)]
 //! reservations   = has reset marker (1) [reset_at_ms (varint) expires_at_ms (varint)]
 //!                  count (varint), then for each:
 //!                    id (8) flags (1: shared, 2: has key, 4: permit only) [idempotency key (8)]
@@ -28,8 +29,10 @@ pub mod commit_record;
 pub(crate) mod manifest;
 pub(crate) mod positions;
 
+use ratelimit_core::runtime::simulation::{self, EncodingEvent};
 use ratelimit_core::types::{
-    ByteReader, GrantedPermits, MalformedBytes, ReservationId, SlotTime, StateId, put_varint,
+    ByteReader, ClusterVersion, GrantedPermits, MalformedBytes, ReservationId, SlotTime, StateId,
+    put_varint,
 };
 
 use ratelimit_algorithm::encoding::{put_state, read_state};
@@ -53,6 +56,11 @@ pub const MAX_ROW_BYTES: usize = (64 << 10) + MAX_RESERVATIONS * (8 + 1 + 8 + 4 
 const SHARED: u8 = 1;
 const HAS_KEY: u8 = 2;
 const PERMIT_ONLY: u8 = 4;
+
+/// The flags of a quarantine.
+const OVERRIDES_LOST: u8 = 1;
+/// Needs [`ClusterVersion::V2`].
+const POWER_LOST: u8 = 2;
 
 /// A state's id and its encoded row.
 pub type Row = (StateId, Vec<u8>);
@@ -148,18 +156,49 @@ pub(crate) fn row_expiring_at(id: StateId, expires_ms: u64) -> Vec<u8> {
 pub(super) fn put_quarantine(out: &mut Vec<u8>, quarantine: Quarantine) {
     out.extend_from_slice(&quarantine.since.as_ms().to_le_bytes());
     out.extend_from_slice(&quarantine.until.time().as_ms().to_le_bytes());
-    out.push(quarantine.overrides_lost.into());
+    let flags = if quarantine.overrides_lost {
+        OVERRIDES_LOST
+    } else {
+        0
+    };
+    match quarantine.power_lost_at {
+        None => out.push(flags),
+        Some(at) => {
+            observe_power_loss("power loss written");
+            out.push(flags | POWER_LOST);
+            out.extend_from_slice(&at.as_ms().to_le_bytes());
+        }
+    }
 }
 
 pub(super) fn read_quarantine(reader: &mut ByteReader<'_>) -> Result<Quarantine, MalformedBytes> {
+    let since = SlotTime::from_ms(reader.u64()?);
+    let until = match SlotTime::from_ms(reader.u64()?) {
+        SlotTime::NEVER => QuarantineEnd::RestoreAcknowledged,
+        time => QuarantineEnd::At(time),
+    };
+    let flags = reader.u8()?;
+    if flags & !(OVERRIDES_LOST | POWER_LOST) != 0 {
+        return Err(MalformedBytes);
+    }
+    let power_lost_at = if flags & POWER_LOST == 0 {
+        None
+    } else {
+        observe_power_loss("power loss read");
+        Some(SlotTime::from_ms(reader.u64()?))
+    };
     Ok(Quarantine {
-        since: SlotTime::from_ms(reader.u64()?),
-        until: match SlotTime::from_ms(reader.u64()?) {
-            SlotTime::NEVER => QuarantineEnd::RestoreAcknowledged,
-            time => QuarantineEnd::At(time),
-        },
-        overrides_lost: reader.u8()? != 0,
+        since,
+        until,
+        overrides_lost: flags & OVERRIDES_LOST != 0,
+        power_lost_at,
     })
+}
+
+/// Lets the simulator check that the node has promised the version with this field.
+fn observe_power_loss(action: &'static str) {
+    let version = ClusterVersion::V2;
+    simulation::observe(&EncodingEvent { version, action });
 }
 
 pub fn decode_row(id: StateId, row: &[u8]) -> Result<DecodedState, CodecError> {

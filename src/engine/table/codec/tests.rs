@@ -80,6 +80,22 @@ fn quarantine_row_format_is_stable() {
 }
 
 #[test]
+fn a_power_loss_is_stored_beside_an_earlier_quarantine() {
+    let power_loss = Quarantine::after_power_loss(SlotTime::from_ms(9000));
+    let row = quarantine_row(ID, power_loss);
+    assert_golden("disk/row", "power loss", &row);
+    assert_eq!(decode_row(ID, &row).unwrap().quarantine, Some(power_loss));
+    assert_eq!(expires_at(&row), Some(SlotTime::from_ms(70_001)));
+
+    let earlier = Quarantine::new(SlotTime::from_ms(2000)).with_overrides_lost(true);
+    let row = quarantine_row(ID, earlier.merge(power_loss));
+    assert_golden("disk/row", "power loss after lost overrides", &row);
+    let decoded = decode_row(ID, &row).unwrap().quarantine.unwrap();
+    assert_eq!(decoded.since, earlier.since);
+    assert_eq!(decoded.power_lost_at, power_loss.power_lost_at);
+}
+
+#[test]
 fn extended_row_format_is_stable() {
     let (mut state, reservations) = sample();
     // This leaves the state extended, with nothing but its counters.

@@ -222,8 +222,7 @@ fn keep_quarantine(
     found: Option<RecordIndex>,
     effective: &EffectiveLimits<'_>,
 ) -> Result<AppliedUpdate, UpdateError> {
-    let limits = effective.limits().as_slice();
-    match QuarantineLeft::of(key, found, limits, &effective.context).key_ms {
+    match QuarantineLeft::of(key, found, effective.limits(), &effective.context).key_ms {
         // Nothing was counted since the loss, or that check would have removed the entry.
         0 => Ok(AppliedUpdate::NO_CHANGE),
         retry_after_ms => Err(KeyUnavailable::Quarantined { retry_after_ms }.into()),
@@ -307,7 +306,8 @@ pub(crate) fn set_usage(
     // Validate every value before anything changes.
     let mut changes = Vec::new();
     for (&limit, &value) in limits.iter().zip(used) {
-        let quarantine = QuarantineLeft::of(key, None, &[limit], &effective.context);
+        let quarantine =
+            QuarantineLeft::of_some(key, None, &[limit], effective.limits(), &effective.context);
         match value {
             Some(_) if Limits::from(limit).needs_reservation() => {
                 return Err(UpdateError::ConcurrencyUsage);

@@ -61,7 +61,7 @@ pub(crate) fn check_prefetched(
         return None;
     }
     if !key.stripe.quarantine().is_empty()
-        && QuarantineLeft::of(key, None, limits.as_slice(), &context).is_active()
+        && QuarantineLeft::of(key, None, limits, &context).is_active()
     {
         return None;
     }

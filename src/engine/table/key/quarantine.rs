@@ -1,7 +1,7 @@
 //! Whether a key's counts can be trusted, or may have been lost.
 
 use ratelimit_algorithm::LimitContext;
-use ratelimit_core::policy::{Limit, MAX_WINDOW_MS};
+use ratelimit_core::policy::{Limit, Limits, MAX_WINDOW_MS};
 use ratelimit_core::types::StateId;
 
 use super::effective_limits::EffectiveLimits;
@@ -23,7 +23,18 @@ impl QuarantineLeft {
     pub(super) fn of(
         key: &LockedKey<'_>,
         found: Option<RecordIndex>,
-        limits: &[Limit],
+        limits: &Limits,
+        context: &LimitContext<'_>,
+    ) -> Self {
+        Self::of_some(key, found, limits.as_slice(), limits, context)
+    }
+
+    /// The same, under only `some` of the key's `limits`.
+    pub(super) fn of_some(
+        key: &LockedKey<'_>,
+        found: Option<RecordIndex>,
+        some: &[Limit],
+        limits: &Limits,
         context: &LimitContext<'_>,
     ) -> Self {
         let policy = key.query.policy;
@@ -32,12 +43,14 @@ impl QuarantineLeft {
             let Some(quarantine) = key.stripe.quarantine().get(id) else {
                 return 0;
             };
-            limits
-                .iter()
-                .filter(|&&limit| !state.is_exempt(limit, quarantine.since))
-                .map(|&limit| quarantine.left_for(limit, policy, context))
-                .max()
-                .unwrap_or(0)
+            let left_under = |&limit: &Limit| {
+                quarantine
+                    .losses_under(limit, limits, policy)
+                    .filter(|loss| !state.is_exempt(limit, loss.since))
+                    .map(|loss| loss.left_for(limit, policy, context))
+                    .max()
+            };
+            some.iter().filter_map(left_under).max().unwrap_or(0)
         };
         Self {
             key_ms: left_ms(key.query.id),
@@ -69,7 +82,7 @@ pub(super) fn expire_or_refuse(
         return Ok(());
     }
 
-    let limits = effective.limits().as_slice();
+    let limits = effective.limits();
     let quarantine = QuarantineLeft::of(key, found, limits, &effective.context);
     if quarantine.key_ms == 0 {
         key.stripe.quarantine_mut().remove(key.query.id);
@@ -88,7 +101,7 @@ pub(super) fn expire_or_refuse_write(
     effective: &EffectiveLimits<'_>,
 ) -> Result<(), UpdateError> {
     if key.stripe.quarantine().contains(key.query.id) {
-        let limits = effective.limits().as_slice();
+        let limits = effective.limits();
         let retry_after_ms = QuarantineLeft::of(key, found, limits, &effective.context).key_ms;
         if retry_after_ms > 0 {
             return Err(KeyUnavailable::Quarantined { retry_after_ms }.into());

@@ -50,7 +50,7 @@ pub(crate) fn inspect(key: &mut LockedKey<'_>) -> Result<KeyDetails, UpdateError
     let shadow_limits = shadow::inspect(key);
     let state = conversion::converted_state(key, found, &effective);
     let limits = effective.limits();
-    let quarantine = QuarantineLeft::of(key, found, limits.as_slice(), &effective.context);
+    let quarantine = QuarantineLeft::of(key, found, limits, &effective.context);
     let reservations = key.stripe.reservations(key.query.id);
     Ok(KeyDetails {
         at: key.now,

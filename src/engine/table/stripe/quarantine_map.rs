@@ -68,13 +68,16 @@ impl QuarantineMap {
     ///
     /// Suppose that an operator ends a quarantine, and the next start finds a new loss and stores
     /// a row for it. If the node crashes again, replaying the old end must not lift the new one.
+    /// Nothing lifts a power loss, which ends by itself within a minute.
     pub(crate) fn replace_slot(&mut self, slot: Slot, quarantine: Quarantine) {
         let id = StateId::first_in_slot(slot);
         let entry = self.entries.entry(id).or_insert(quarantine);
+        let power_lost_at = entry.power_lost_at.max(quarantine.power_lost_at);
         if entry.since <= quarantine.since {
             *entry = quarantine;
-            self.unsaved.insert(id);
         }
+        entry.power_lost_at = power_lost_at;
+        self.unsaved.insert(id);
     }
 
     /// Returns `false` if the slot's quarantine was already waiting for a commit.

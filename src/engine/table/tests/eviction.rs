@@ -1,6 +1,7 @@
 //! Expiry and eviction, mostly in tables with more states than one pass looks at.
 
 use ratelimit_algorithm::reservation::Purpose;
+use ratelimit_core::policy::Durability;
 use ratelimit_core::types::{GrantedPermits, ReservationId, SlotTime, SplitMix64, StateId};
 
 use super::harness::{TestNode, capacity, is_granted, limits, ms, query, state_id};
@@ -155,6 +156,7 @@ fn without_a_store_a_refunded_key_expires_like_any_other() {
             .with_key(at, &query, |key| key::refund_with_current_tag(key, permits)),
         Ok(AppliedUpdate {
             permits: 1,
+            durability: Durability::Process,
             ..AppliedUpdate::NO_CHANGE
         })
     );

@@ -15,8 +15,15 @@ use self::losses::Losses;
 use super::{random, wait_for_decisions};
 use crate::support::{Cluster, History, Load, Storage, Workload, connected};
 
-/// Each policy is named after its durability. No key reaches its limit, and no grant expires.
+/// The first policies have no settings, and the others are named after their durability. No key
+/// reaches its limit, and no grant expires before it is looked for.
 const POLICIES: &str = "\
+[policy.quota]
+limit = \"1000/calendar-year\"
+[policy.window]
+limit = \"1000/day\"
+[policy.minute]
+limit = \"1000/min\"
 [policy.fsync]
 limit = \"1000/day\"
 durability = \"fsync\"
@@ -51,7 +58,7 @@ const NODES: [usize; 3] = [0, 1, 2];
 /// right after a background sync at some node. On a starved machine, every other cut does.
 const CUTS: usize = 5;
 
-/// Three nodes with three replicas, each on its own ext4 file system.
+/// Nodes that all hold every slot, each on its own ext4 file system.
 struct Rack {
     cluster: Cluster,
     random: StdRng,
@@ -59,9 +66,14 @@ struct Rack {
 
 impl Rack {
     async fn start(test: &str) -> Self {
+        Self::with_nodes(test, NODES.len()).await
+    }
+
+    async fn with_nodes(test: &str, nodes: usize) -> Self {
+        let replicas = u8::try_from(nodes).unwrap();
         let storage = Storage::Ext4 { mib: 1024 };
         let rack = Self {
-            cluster: Cluster::launch(NODES.len(), 3, storage, POLICIES, SETTINGS).await,
+            cluster: Cluster::launch(nodes, replicas, storage, POLICIES, SETTINGS).await,
             random: random(test),
         };
         rack.wait_until_recovered().await;
@@ -93,7 +105,7 @@ impl Rack {
         let load = self.start_load(policies).await;
         sleep(CHECKPOINT_INTERVAL.mul_f64(self.random.random())).await;
         self.cluster.cut_power(nodes);
-        if nodes.len() == 1 {
+        if !self.cluster.running().is_empty() {
             // The others fail over, and go on granting.
             wait_for_decisions(&load, 500).await;
         }
@@ -136,8 +148,9 @@ impl Rack {
 
     /// Cuts the power of all nodes under load, and restores it.
     async fn black_out(&mut self, policies: &'static [&'static str]) -> Losses {
-        let history = self.cut_power(&NODES, policies).await;
-        self.restore_power(&NODES).await;
+        let nodes = self.cluster.running();
+        let history = self.cut_power(&nodes, policies).await;
+        self.restore_power(&nodes).await;
         self.wait_until_recovered().await;
         self.count_losses("all nodes lost power", &[&history]).await
     }
@@ -177,6 +190,37 @@ async fn when_all_nodes_lose_power_no_fsync_grant_is_lost() {
         let losses = rack.black_out(ALL_POLICIES).await;
         assert_eq!(losses.lost("fsync"), 0, "{losses}");
     }
+}
+
+async fn assert_defaults_lose_nothing(nodes: usize) {
+    let mut rack = Rack::with_nodes("assert_defaults_lose_nothing", nodes).await;
+    for _ in 0..CUTS {
+        let losses = rack.black_out(&["quota", "window"]).await;
+        losses.assert_nothing_lost();
+    }
+
+    // These grants are not synced, so no key that had one may pass before its window is over.
+    let nodes = rack.cluster.running();
+    let history = rack.cut_power(&nodes, &["minute"]).await;
+    rack.restore_power(&nodes).await;
+    rack.wait_until_recovered().await;
+    let client = rack.client().await;
+    for (policy, key) in history.granted.keys().take(100) {
+        let error = client.check(policy, key).await.expect_err(key);
+        assert!(error.to_string().contains("quarantined"), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and a quiet machine (tools/test --slow power-cut)"]
+async fn a_single_node_loses_nothing_under_a_policy_without_settings() {
+    assert_defaults_lose_nothing(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and a quiet machine (tools/test --slow power-cut)"]
+async fn three_nodes_lose_nothing_under_a_policy_without_settings() {
+    assert_defaults_lose_nothing(3).await;
 }
 
 /// Shows that the other tests can fail: the same cuts take what was not synced, and it is noticed.

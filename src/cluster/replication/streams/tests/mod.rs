@@ -198,6 +198,7 @@ impl TestNode {
     /// Installs each `(slot, index, rows)` in `epoch`. Without rows, the local state is kept.
     fn install(&self, epoch: Epoch, slots: Vec<(Slot, u64, Option<Vec<Row>>)>) {
         let slots = slots.into_iter().map(|(slot, index, rows)| Installation {
+            is_truncated: false,
             slot,
             index,
             acceptor_state: vec![1],
