@@ -67,6 +67,8 @@ async fn spend(client: &Client, policy: &str, key: &str) {
 }
 
 async fn assert_quarantined(client: &Client, policy: &str, key: &str) {
+    // With more time, the client would wait for the end of the quarantine.
+    let client = client.with_timeout(Duration::from_secs(5));
     let error = client.check(policy, key).await.expect_err(policy);
     assert!(
         error.to_string().contains("quarantined"),
