@@ -113,7 +113,8 @@ jobs:
     container: *container
     steps:
       - uses: actions/checkout@v4
-        with: {persist-credentials: false}
+        # The stage `upgrade` builds an earlier commit.
+        with: {persist-credentials: false, fetch-depth: 0}
       # In the container, the checkout belongs to another user.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2

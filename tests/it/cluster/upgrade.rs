@@ -1,11 +1,11 @@
-//! A rolling upgrade and a rollback between the binaries of two releases.
+//! Upgrades and rollbacks between the binaries of the previous release and today's.
 //!
-//! The old release is the one that ships, and the new one has the invented cluster version. If
-//! `RATELIMIT_PREVIOUS_BINARIES` names a directory, the upgrade goes from the binaries in it to those
-//! that ship instead.
+//! `tools/test --slow upgrade` builds the old ones, and names them in `RATELIMIT_PREVIOUS_BINARIES`.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::{env, fs};
 
 use distributed_rate_limiter::overrides::OverridePatch;
@@ -17,7 +17,8 @@ use super::{
     workload,
 };
 use crate::support::{
-    Binaries, Cluster, HANG_TIMEOUT, History, Load, Workload, eventually, until_available,
+    Binaries, Cluster, HANG_TIMEOUT, History, Load, Machine, Node, Sandbox, Workload, eventually,
+    free_address, until_available,
 };
 
 /// A policy whose keys all have an override. Without it, they would be denied almost at once.
@@ -27,7 +28,7 @@ const PLANS: &str = "[policy.plan]\nlimit = \"1/day\"\n";
 const PLAN_PERMITS: u64 = 1_000_000;
 
 /// What a client and an operator do. Each command can be repeated, and must succeed.
-const COMMANDS: [&str; 10] = [
+const COMMANDS: [&str; 11] = [
     "override set plan visitor --limit 1000/day",
     "check plan visitor --wait 1min",
     "check plan visitor long visitor",
@@ -36,44 +37,16 @@ const COMMANDS: [&str; 10] = [
     "inspect plan visitor",
     "override list",
     "reset plan visitor",
+    "policy list",
     "policy history",
     "ring",
 ];
 
-struct Upgrade {
-    old: Binaries,
-    new: Binaries,
-    /// The newest cluster version that `new` supports.
-    new_version: ClusterVersion,
-}
-
-impl Upgrade {
-    fn from_environment() -> Self {
-        let previous = env::var_os("RATELIMIT_PREVIOUS_BINARIES").unwrap_or_default();
-        if previous.is_empty() {
-            return Self::to_invented_version();
-        }
-        Self {
-            old: Binaries::in_directory(Path::new(&previous)),
-            new: Binaries::current(),
-            new_version: ClusterVersion::NEWEST,
-        }
-    }
-
-    fn to_invented_version() -> Self {
-        let built = Path::new(env!("CARGO_BIN_EXE_ratelimitd"));
-        let ratelimitd = built.with_file_name("ratelimitd-next");
-        assert!(ratelimitd.exists(), "run `tools/test --slow upgrade`");
-        Self {
-            old: Binaries::current(),
-            new: Binaries {
-                ratelimitd,
-                ..Binaries::current()
-            },
-            // `INVENTED` exists only with the hooks, and this file must also compile without them.
-            new_version: ClusterVersion(ClusterVersion::NEWEST.0 + 1),
-        }
-    }
+fn previous_release() -> Binaries {
+    let directory = env::var_os("RATELIMIT_PREVIOUS_BINARIES");
+    Binaries::in_directory(Path::new(
+        &directory.expect("run `tools/test --slow upgrade`"),
+    ))
 }
 
 fn ctl(cluster: &Cluster, command: &str) -> Result<String, String> {
@@ -170,11 +143,9 @@ fn assert_refuses_to_start(cluster: &mut Cluster, node: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a quiet machine (tools/test --slow upgrade)"]
 async fn three_nodes_under_load_go_up_back_and_up_again_and_are_finalized() {
-    let Upgrade {
-        old,
-        new,
-        new_version,
-    } = Upgrade::from_environment();
+    let old = previous_release();
+    let new = Binaries::current();
+    let new_version = ClusterVersion::NEWEST;
     let mut cluster = Cluster::prepare(3, &(policies() + PLANS));
     cluster.use_binaries(&old);
     for node in 0..3 {
@@ -237,4 +208,84 @@ async fn three_nodes_under_load_go_up_back_and_up_again_and_are_finalized() {
 
     // The replicas of the killed node have all of its overrides and grants.
     assert_plans_are_intact(&client, &plan_history).await;
+}
+
+const SINGLE_NODE_POLICIES: &str = r#"
+policy.quota = { limit = "100/calendar-year", tier.pro = "500/calendar-year" }
+policy.window.limit = "100/day"
+"#;
+
+/// Starts the node of `sandbox` with the `ratelimitd` of `release`.
+fn start(release: &Binaries, sandbox: &Sandbox, machine: &Machine) -> Node {
+    let usual = sandbox.command(free_address(Ipv4Addr::LOCALHOST.into()));
+    let mut command = Command::new(&release.ratelimitd);
+    command.args(usual.get_args());
+    machine.attach(&mut command);
+    Node::start(command)
+}
+
+fn run(command: &mut Command) {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+/// Gives `customer` a plan, a block and some usage.
+async fn store_customer(admin: &Client, customer: &str) {
+    let plan = KeyOverride::tier("pro");
+    admin.set_override("quota", customer, plan).await.unwrap();
+    for policy in ["quota", "window"] {
+        assert!(admin.check(policy, customer).cost(7).await.unwrap().allowed);
+    }
+    let block = KeyOverride::blocked();
+    admin.set_override("window", customer, block).await.unwrap();
+}
+
+async fn assert_customers(admin: &Client, customers: &[&str]) {
+    for customer in customers {
+        for (policy, limit) in [("quota", 500), ("window", 100)] {
+            let usage = until_available(async || admin.usage(policy, customer).await).await;
+            assert_eq!(usage.limits[0].limit, limit, "{policy} {customer}");
+            assert_eq!(usage.limits[0].used, 7, "{policy} {customer}");
+        }
+        assert!(!admin.peek("window", customer).await.unwrap().allowed);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the previous release (tools/test --slow upgrade)"]
+async fn a_single_nodes_data_and_backups_go_up_and_back() {
+    let old = previous_release();
+    let new = Binaries::current();
+    let sandbox = Sandbox::new(SINGLE_NODE_POLICIES);
+    let mut machine = Machine::new();
+    let backups = tempfile::tempdir().unwrap();
+
+    let customers = ["ada", "bob", "cy"];
+    for (turn, (release, other)) in [(&old, &new), (&new, &old), (&old, &new)]
+        .into_iter()
+        .enumerate()
+    {
+        let mut node = start(release, &sandbox, &machine);
+        let admin = sandbox.client_as_admin(&node).await;
+        store_customer(&admin, customers[turn]).await;
+        assert_customers(&admin, &customers[..=turn]).await;
+
+        let backup = backups.path().join(customers[turn]);
+        run(Command::new(&release.ratelimitctl)
+            .env("RATELIMIT_ENDPOINTS", node.address().to_string())
+            .env("RATELIMIT_CERTS", sandbox.certs())
+            .arg("backup")
+            .arg(&backup));
+        // Until it is finalized, the new release must not record this in the new format.
+        machine.fail(&mut node, sandbox.data());
+
+        let restored = Sandbox::new(SINGLE_NODE_POLICIES);
+        run(Command::new(&other.ratelimitctl)
+            .args(["restore", "--accept-stale-usage", "--data-dir"])
+            .args([restored.data(), &backup]));
+        let spare_machine = Machine::new();
+        let node = start(other, &restored, &spare_machine);
+        let admin = restored.client_as_admin(&node).await;
+        assert_customers(&admin, &customers[..=turn]).await;
+    }
 }
