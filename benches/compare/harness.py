@@ -277,6 +277,9 @@ class Cluster(Server):
     hosts = [HOST]
     # `None` leaves it to the nodes.
     workers = None
+    # The policy's durability. Many loads have a long window only so that no key expires, and stand
+    # for a short one, which is not synced. `None` leaves it to the nodes.
+    level = "process"
 
     def __init__(self, binaries, nodes=1, replicas=1, limit="100/min", options=(), settings=""):
         self.binaries = Path(binaries)
@@ -293,7 +296,8 @@ class Cluster(Server):
     def start(self):
         is_new = not (self.directory / "certs").exists()
         if is_new:
-            (self.directory / "limits.toml").write_text(f"[policy.load]\n{self.policy}\n")
+            level = f'durability = "{self.level}"\n' if self.level else ""
+            (self.directory / "limits.toml").write_text(f"[policy.load]\n{level}{self.policy}\n")
             (self.directory / "node.toml").write_text(self.settings)
             self.run_ctl("certs", "init", "--dir", "certs")
             host_options = [f"--host={host}" for host in self.hosts]

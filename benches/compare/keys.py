@@ -147,7 +147,7 @@ class Nodes(Cluster):
             for limit in self.limits
         ]
         path = self.directory / "doubled.toml"
-        path.write_text(f"[policy.load]\nlimits = {json.dumps(limits)}\n")
+        path.write_text(f'[policy.load]\ndurability = "{self.level}"\nlimits = {json.dumps(limits)}\n')
         self.ctl("policy", "apply", path, "--yes")
 
     def back_up(self):
