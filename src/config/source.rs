@@ -8,6 +8,7 @@ use std::io::{self, Read};
 use std::ops::Range;
 use std::path::Path;
 
+use ratelimit_core::text;
 use toml::Spanned;
 use toml::de::DeTable;
 
@@ -126,7 +127,7 @@ impl SourceFile {
 pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, ConfigError> {
     let read = || {
         let mut bytes = Vec::new();
-        File::open(path)?
+        text::decode(File::open(path)?)
             .take(MAX_FILE_BYTES as u64 + 1)
             .read_to_end(&mut bytes)?;
         if bytes.len() > MAX_FILE_BYTES {

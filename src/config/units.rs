@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use ratelimit_core::policy::UNITS as TIME_UNITS;
+use ratelimit_core::policy::{CalendarPeriod, UNITS as TIME_UNITS};
+use strum::VariantArray as _;
 
 use super::suggest;
 
@@ -47,7 +48,7 @@ pub enum UnitError {
 /// # Errors
 /// Returns [`UnitError`] if the number or the unit is invalid.
 pub fn parse_duration(text: &str) -> Result<Duration, UnitError> {
-    parse(text, TIME_UNITS).map(Duration::from_millis)
+    parse(text, TIME_UNITS, suggest_time_unit).map(Duration::from_millis)
 }
 
 /// Parses an integer followed by a binary (`KiB` to `TiB`) or decimal (`kB` to `TB`) unit or by
@@ -56,7 +57,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, UnitError> {
 /// # Errors
 /// Returns [`UnitError`] if the number or the unit is invalid.
 pub fn parse_bytes(text: &str) -> Result<u64, UnitError> {
-    parse(text, SIZE_UNITS)
+    parse(text, SIZE_UNITS, suggest_size_unit)
 }
 
 /// Formats a duration for [`parse_duration`], truncated to milliseconds.
@@ -70,7 +71,54 @@ pub fn format_bytes(bytes: u64) -> String {
     format(bytes, SIZE_UNITS, "B")
 }
 
-fn parse(text: &str, units: &'static [(&str, u64)]) -> Result<u64, UnitError> {
+/// Suggests what to write after the `/` of a limit, instead of the unknown `unit`.
+pub(super) fn suggest_period(unit: &str) -> Option<String> {
+    if let Some(period) = calendar_period(unit) {
+        return Some(format!("calendar-{period}"));
+    }
+    let periods: Vec<_> = CalendarPeriod::VARIANTS
+        .iter()
+        .map(|period| format!("calendar-{period}"))
+        .collect();
+    suggest_time_unit(unit)
+        .or_else(|| suggest::closest(unit, periods.iter().map(String::as_str)))
+        .map(str::to_owned)
+}
+
+/// Recognizes an abbreviation or a misspelling of a month or a year, which no unit stands for.
+fn calendar_period(unit: &str) -> Option<&'static str> {
+    match unit.to_lowercase().as_str() {
+        "mo" | "mos" | "mon" | "mons" | "mth" | "mths" | "monthly" => Some("month"),
+        "y" | "yr" | "yrs" | "yearly" => Some("year"),
+        _ => suggest::closest(unit, ["month", "year"]),
+    }
+}
+
+/// People follow a hint, so it must not change what they meant. One letter turns `mo` or `us` into
+/// `ms`, and `yr` into `hr`, so units as short as those are suggested only in another case.
+fn suggest_time_unit(unit: &str) -> Option<&'static str> {
+    // `M` is a month as often as a minute.
+    if unit == "M" || calendar_period(unit).is_some() {
+        return None;
+    }
+    let names = || TIME_UNITS.iter().map(|(name, _)| *name);
+    names()
+        .find(|name| name.eq_ignore_ascii_case(unit))
+        .or_else(|| suggest::closest(unit, names().filter(|name| name.len() > 2)))
+}
+
+fn suggest_size_unit(unit: &str) -> Option<&'static str> {
+    let names = || SIZE_UNITS.iter().map(|(name, _)| *name);
+    names()
+        .find(|name| name.eq_ignore_ascii_case(unit))
+        .or_else(|| suggest::closest(unit, names()))
+}
+
+fn parse(
+    text: &str,
+    units: &[(&str, u64)],
+    suggest_unit: fn(&str) -> Option<&'static str>,
+) -> Result<u64, UnitError> {
     let trimmed = text.trim();
     let unit = trimmed.trim_start_matches(|c: char| c.is_ascii_digit() || c == '_');
     let number = trimmed[..trimmed.len() - unit.len()].replace('_', "");
@@ -80,12 +128,9 @@ fn parse(text: &str, units: &'static [(&str, u64)]) -> Result<u64, UnitError> {
     }
 
     let Some((_, factor)) = units.iter().find(|(name, _)| *name == unit) else {
-        let names = || units.iter().map(|(name, _)| *name);
         return Err(UnitError::UnknownUnit {
             unit: unit.to_owned(),
-            suggestion: names()
-                .find(|name| name.eq_ignore_ascii_case(unit))
-                .or_else(|| suggest::closest(unit, names())),
+            suggestion: suggest_unit(unit),
         });
     };
     number

@@ -93,7 +93,8 @@ impl PolicyFileWatcher {
         self.last_hash = bytes.as_deref().ok().map(xxh3_128);
         let source = SourceFile::from_bytes(&path.display().to_string(), &bytes?)
             .map_err(ConfigError::without_excerpts)?;
-        let mut set = policies::parse(&source).map_err(ConfigError::without_excerpts)?;
+        let mut set =
+            policies::parse(&source, self.file.purpose).map_err(ConfigError::without_excerpts)?;
         set.warnings.iter_mut().for_each(Diagnostic::remove_excerpt);
         source.text().clone_into(&mut self.last_valid_text);
         Ok(set)

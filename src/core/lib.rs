@@ -11,6 +11,7 @@
 //! | [`routing`] | key hash, placement and slot map |
 //! | [`telemetry`] | histograms and log throttling |
 //! | [`runtime`] | threads, the containment of panics, and the simulator's hooks |
+//! | [`text`] | reading the text files that users save |
 //! | [`types`] | shared value types |
 
 pub mod api;
@@ -25,5 +26,6 @@ pub mod routing;
 pub mod runtime;
 #[expect(missing_docs, reason = "internal")]
 pub mod telemetry;
+pub mod text;
 #[expect(missing_docs, clippy::missing_errors_doc, reason = "internal")]
 pub mod types;

@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ratelimit_core::api::{CertError, new_cert_error};
+use ratelimit_core::text;
 use ratelimit_core::types::Role;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -187,7 +188,7 @@ impl CertificateAuthority {
         if_exists: IfExists,
     ) -> Result<Vec<PathBuf>, CertError> {
         let dir = dir.as_ref();
-        if fs::read_to_string(dir.join(CA_CERT)).is_ok_and(|pem| pem.contains(&self.cert_pem)) {
+        if text::read_to_string(&dir.join(CA_CERT)).is_ok_and(|pem| pem.contains(&self.cert_pem)) {
             return Ok(Vec::new());
         }
         save_all(dir, &[PemFile::public(CA_CERT, &self.cert_pem)], if_exists)
@@ -333,7 +334,7 @@ pub fn keep_copy(cert: &IssuedCert, dir: &Path) -> Result<PathBuf, CertError> {
 
 /// Returns the [copy](keep_copy) in `ca_dir` of the certificate for `role` in `dir`, if both exist.
 pub fn find_copy(dir: &Path, role: Role, ca_dir: &Path) -> Option<PathBuf> {
-    let pem = fs::read(dir.join(files::cert_file(role))).ok()?;
+    let pem = text::read(&dir.join(files::cert_file(role))).ok()?;
     let path = ca_dir.join(ISSUED).join(name_of_copy(&pem)?);
     path.exists().then_some(path)
 }
@@ -353,7 +354,7 @@ fn name_of_copy(pem: &[u8]) -> Option<String> {
 /// Returns the DNS names and IP addresses, other than loopback, for which the `node.pem` in `dir`
 /// is valid, or `None` if there is no readable certificate.
 pub fn node_hosts(dir: &Path) -> Option<Vec<String>> {
-    let pem = fs::read(dir.join(files::cert_file(Role::Node))).ok()?;
+    let pem = text::read(&dir.join(files::cert_file(Role::Node))).ok()?;
     let der = CertificateDer::from_pem_slice(&pem).ok()?;
     let (_, cert) = x509_parser::parse_x509_certificate(&der).ok()?;
     let names = cert.subject_alternative_name().ok()??;

@@ -5,6 +5,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use ratelimit_core::api::{CertError, new_cert_error};
+use ratelimit_core::text;
 use ratelimit_core::types::Role;
 
 use crate::secret_file;
@@ -59,7 +60,7 @@ pub(super) fn read(path: &Path, command: &'static str) -> Result<Vec<u8>, CertEr
         File::open(path)
     };
     let mut bytes = Vec::new();
-    file.and_then(|mut file| file.read_to_end(&mut bytes))
+    file.and_then(|file| text::decode(file).read_to_end(&mut bytes))
         .map_err(|source| {
             let path = path.to_owned();
             match source.kind() {

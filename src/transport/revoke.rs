@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ratelimit_core::api::{CertError, new_cert_error};
+use ratelimit_core::text;
 use rcgen::{
     CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType, DnValue, Issuer,
     KeyIdMethod, KeyPair, RevokedCertParams,
@@ -76,7 +77,7 @@ pub(crate) fn extend_list(
 /// Returns the serial number of the certificate in `file`, which `ca` must have issued.
 fn serial_of(file: &Path, ca: &X509Certificate<'_>) -> Result<Vec<u8>, CertError> {
     let path = file.to_owned();
-    let pem = match std::fs::read(file) {
+    let pem = match text::read(file) {
         Ok(pem) => pem,
         Err(source) => return Err(new_cert_error::read(path, source)),
     };

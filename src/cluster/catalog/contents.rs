@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+pub(crate) use ratelimit_config::MAX_POLICY_TEXT_BYTES;
 use ratelimit_config::{ConfigError, PolicyFile, render_policies};
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::admin::{ActivePolicies, PolicyTag, PolicyVersion};
@@ -21,9 +22,6 @@ use crate::revision::{PolicySetVersion, Revision, SettingsVersion};
 
 /// The versions of the policies that are kept, including the active one.
 pub(super) const MAX_VERSIONS: usize = 20;
-
-/// The longest text that nodes can send to each other. A single node may use a longer file.
-pub(crate) const MAX_POLICY_TEXT_BYTES: usize = 1024 * 1024 - 1024;
 
 /// Longer names are truncated, so that the head fits in one row.
 const MAX_AUTHOR_CHARS: usize = 128;
@@ -41,9 +39,9 @@ pub(super) struct ParsedPolicies {
 }
 
 impl ParsedPolicies {
-    /// `name` is the file name for diagnostics.
+    /// `name` is the file name for diagnostics. What only a new file may not have is accepted.
     pub(super) fn parse(name: &str, text: &str) -> Result<Self, ConfigError> {
-        let set = PolicyFile::parse(name, text)?.value;
+        let set = PolicyFile::parse_stored(name, text)?.value;
         Ok(Self {
             text: text.into(),
             // A slot map has the hash 0 until it is given policies.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_config::PolicyFile;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::spawn_blocking;
 use ratelimit_core::types::ClusterVersion;
@@ -10,7 +11,7 @@ use ratelimit_engine::Engine;
 use tokio::time::timeout;
 
 use super::contents::{
-    Author, Catalog, MAX_POLICY_TEXT_BYTES, ParsedPolicies, REPLICA_COUNTS, RawCatalog,
+    Author, Catalog, Head, MAX_POLICY_TEXT_BYTES, ParsedPolicies, REPLICA_COUNTS, RawCatalog,
 };
 use super::copy::{self, LocalCopy};
 use super::file::{NO_POLICIES_MESSAGE, find_applied};
@@ -51,7 +52,8 @@ impl CatalogOwner {
         &self,
         change: &PolicyChange,
     ) -> Result<(Catalog, Outcome), RequestError> {
-        let policies = parse(&change.text).await?;
+        let is_new = is_new_text(self.copy.current().head(), change);
+        let policies = parse(&change.text, is_new).await?;
         let (_turn, rows) = self.take_turn().await?;
         let current = self.read_committed(&rows).await?;
 
@@ -264,10 +266,24 @@ pub(super) fn evaluate(
     Ok((next, Outcome::Changed))
 }
 
-async fn parse(text: &str) -> Result<ParsedPolicies, WireError> {
+/// Whether the text of `change` has yet to be checked as a new file. A node has checked its own
+/// file, and a rollback to a version that an earlier release has accepted must stay possible.
+fn is_new_text(head: &Head, change: &PolicyChange) -> bool {
+    let text = change.text.as_bytes();
+    change.author.file().is_none() && !head.versions().any(|entry| entry.has_text(text))
+}
+
+async fn parse(text: &str, is_new: bool) -> Result<ParsedPolicies, WireError> {
+    const NAME: &str = "the applied file";
     let text = text.to_owned();
-    let parsed = spawn_blocking(move || ParsedPolicies::parse("the applied file", &text)).await;
+    let parsed = spawn_blocking(move || {
+        if is_new {
+            PolicyFile::parse(NAME, &text)?;
+        }
+        ParsedPolicies::parse(NAME, &text)
+    });
     parsed
+        .await
         .map_err(|_| WireError::Unavailable)?
         .map_err(|error| WireError::Malformed {
             reason: error.to_string(),

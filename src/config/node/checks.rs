@@ -7,6 +7,7 @@ use std::path::Path;
 
 use ratelimit_core::types::{KeyFrom, MAX_WEIGHT, TokenRole, parse_host_port};
 
+use super::NodeConfig;
 use super::sections::{ClusterConfig, HttpConfig, RespConfig, is_loopback};
 use crate::diagnostic::{Diagnostic, Severity};
 use crate::source::{SourceFile, Span};
@@ -220,25 +221,13 @@ pub(super) fn has_data(data_dir: &Path) -> bool {
         .any(|file| file.path().extension().is_some_and(|ext| ext == "sst"))
 }
 
-pub(super) fn check_http(http: &HttpConfig, requires_token: bool) -> Vec<SettingProblem> {
+pub(super) fn check_http(http: &HttpConfig) -> Vec<SettingProblem> {
     let mut problems = Vec::new();
     let has_client_token = http.has_token(TokenRole::Client);
     if has_client_token && http.allow_anonymous {
         let message = "`allow_anonymous` has no effect while there is a client token";
         let hint = "remove it, or else removing the last client token will open the node";
         problems.push(SettingProblem::warning("http.allow_anonymous", message).hint(hint));
-    }
-    if let Some(listen) = http.listen
-        && http.is_public()
-        && !requires_token
-    {
-        let scheme = http.scheme();
-        let message = format!(
-            "{scheme}://{listen} is unauthenticated: anyone who can reach it can consume permits"
-        );
-        let hint = "add a client token in [[http.tokens]], set `tls_client_ca`, or restrict \
-                    access to your proxies";
-        problems.push(SettingProblem::warning("http.listen", message).hint(hint));
     }
 
     if http.probe_listen.is_some_and(|at| at.port() != 0) && http.probe_listen == http.listen {
@@ -343,25 +332,34 @@ pub(super) fn check_tls(http: &HttpConfig, resp: &RespConfig) -> Option<SettingP
     })
 }
 
-pub(super) fn check_resp(
-    resp: &RespConfig,
-    requires_token: bool,
-    insecure: bool,
-) -> Option<SettingProblem> {
-    let listen = resp.listen?;
-    if is_loopback(listen) || requires_token {
-        return None;
+/// Checks that no port lets strangers consume permits, unless the settings say so.
+///
+/// gRPC is served on the HTTP port. The port of the probes serves no checks.
+pub(super) fn check_public_ports(config: &NodeConfig, requires_token: bool) -> Vec<SettingProblem> {
+    if requires_token || config.http.allow_anonymous {
+        return Vec::new();
     }
+    let http = config.http.listen.filter(|_| config.http.is_public());
+    let resp = config.resp.listen.filter(|_| config.resp.is_public());
+    let ports = [("http.listen", http), ("resp.listen", resp)];
+    ports
+        .into_iter()
+        .filter_map(|(key, listen)| Some(open_port(key, listen?, config.insecure)))
+        .collect()
+}
+
+fn open_port(key: &str, listen: SocketAddr, insecure: bool) -> SettingProblem {
     let problem = if insecure {
         let message = format!("`insecure` lets anyone who can reach {listen} consume permits");
-        SettingProblem::warning("resp.listen", message)
+        SettingProblem::warning(key, message)
     } else {
-        let message = format!(
-            "`resp.listen` ({listen}) is not a loopback address, so a client token is required"
-        );
-        SettingProblem::error("resp.listen", message)
+        let message =
+            format!("`{key}` ({listen}) is not a loopback address, so a client token is required");
+        SettingProblem::error(key, message)
     };
-    let hint = "add a client token in [[http.tokens]], pass --require-token to `start`, or listen \
-                on 127.0.0.1";
-    Some(problem.hint(hint))
+    problem.hint(
+        "add a client token in [[http.tokens]], pass --require-token to `start`, or listen on \
+         127.0.0.1; if only your own callers can reach the port, set `allow_anonymous = true` in \
+         [http], or RATELIMITD_HTTP_ALLOW_ANONYMOUS=true",
+    )
 }

@@ -434,12 +434,8 @@ impl NodeConfig {
 
     fn check_frontends(&self, requires_token: bool) -> Vec<SettingProblem> {
         let mut problems = Vec::from_iter(checks::check_tls(&self.http, &self.resp));
-        problems.extend(checks::check_http(&self.http, requires_token));
-        problems.extend(checks::check_resp(
-            &self.resp,
-            requires_token,
-            self.insecure,
-        ));
+        problems.extend(checks::check_http(&self.http));
+        problems.extend(checks::check_public_ports(self, requires_token));
         problems
     }
 }
@@ -479,10 +475,11 @@ fn may_exist(path: &Path) -> bool {
 #[non_exhaustive]
 #[strum(serialize_all = "snake_case")]
 pub enum AfterPowerLoss {
-    /// Serve with the recovered counts and log a warning.
+    /// Quarantine only the unsynced windows and buckets of policies that name no `durability`.
+    /// Serve all other keys with the recovered counts.
     #[default]
     Accept,
-    /// Deny each key, or apply its policy's `on_failure`, until the lost grants would have expired.
+    /// Deny every key, or apply its policy's `on_failure`, until the lost grants would have expired.
     Quarantine,
 }
 

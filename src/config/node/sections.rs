@@ -99,7 +99,7 @@ impl Default for TableConfig {
 #[non_exhaustive]
 pub struct StorageConfig {
     /// Interval between background fsyncs, 10 ms to 1 min. A power loss can lose up to this much of
-    /// the grants with durability `process`. Default: 1 s.
+    /// the grants that are not synced at once. Default: 1 s.
     #[serde(deserialize_with = "values::duration::<_, 10, MINUTE>")]
     pub sync_interval: Duration,
     /// Interval between checkpoints, 100 ms to 1 hour. Only whole seconds count, and the
@@ -311,8 +311,8 @@ pub struct HttpConfig {
     /// `[[http.tokens]]`. Once any is a client token, checks over HTTP, gRPC and Redis need one.
     /// Without an admin token, the admin endpoints are disabled. Default: none.
     pub tokens: Vec<TokenConfig>,
-    /// Let callers without a token check keys if no client token is configured, even though the
-    /// node has required tokens before. Default: `false`.
+    /// Let callers without a token check keys if no client token is configured, even though a port
+    /// is public, or the node has required tokens before. Default: `false`.
     pub allow_anonymous: bool,
     /// The timeout of requests that do not specify one, 1 ms to 1 min. Default: 1 s.
     #[serde(deserialize_with = "values::duration::<_, 1, MINUTE>")]
@@ -438,6 +438,13 @@ pub struct RespConfig {
     /// Serve TLS with the certificate of `[http]`, and its `tls_client_ca` if that is set. Default:
     /// `false`, with which tokens are sent unencrypted.
     pub tls: bool,
+}
+
+impl RespConfig {
+    /// Returns whether other machines may be able to connect.
+    pub fn is_public(&self) -> bool {
+        self.listen.is_some_and(|address| !is_loopback(address))
+    }
 }
 
 pub(super) fn is_loopback(address: SocketAddr) -> bool {

@@ -586,7 +586,7 @@ fn http_table(listen: Option<&str>, file_keys: &[&str]) -> String {
 }
 
 #[test]
-fn warns_about_public_http_without_client_certificates() {
+fn public_http_without_client_certificates_requires_a_token() {
     for (listen, is_public) in [
         (None, false),
         (Some("127.0.0.1:7480"), false),
@@ -600,8 +600,8 @@ fn warns_about_public_http_without_client_certificates() {
             (&["tls_cert", "tls_key", "tls_client_ca"], false),
         ] {
             let diagnostics = file_diagnostics(&http_table(listen, keys));
-            let warned = diagnostics.concat().contains("is unauthenticated");
-            assert_eq!(warned, expected, "{listen:?} {keys:?}");
+            let is_refused = diagnostics.concat().contains("error: `http.listen`");
+            assert_eq!(is_refused, expected, "{listen:?} {keys:?}");
         }
     }
 }
@@ -652,6 +652,19 @@ fn public_resp_requires_a_client_token_or_insecure() {
     assert_prefixes(
         &summarize(NodeSources::new(overrides).load()),
         &["--resp: warning: `insecure` lets anyone"],
+    );
+}
+
+#[test]
+fn one_setting_opens_every_public_port() {
+    let public = "http.listen = ':7480'\nresp.listen = ':7479'\n";
+    assert_prefixes(&file_diagnostics(public), &["1:15: error", "2:15: error"]);
+    let anonymous = format!("{public}http.allow_anonymous = true");
+    assert_prefixes(&file_diagnostics(&anonymous), &[]);
+    let insecure = format!("{public}insecure = true");
+    assert_prefixes(
+        &file_diagnostics(&insecure),
+        &["1:15: warning", "2:15: warning"],
     );
 }
 

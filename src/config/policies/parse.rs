@@ -10,18 +10,20 @@ use ratelimit_core::policy::descriptors::{
     ValueMatch,
 };
 use ratelimit_core::policy::{
-    CalendarPeriod, LimitError, LimitKind, LimitList, Limits, ListedLimit, MAX_POLICY_NAME_BYTES,
-    MAX_RESERVATION_TTL, MAX_WINDOW_MS, Policy, PolicySet, TimeZone, UNITS, is_policy_name,
+    LimitError, LimitKind, LimitList, Limits, ListedLimit, MAX_POLICY_NAME_BYTES,
+    MAX_RESERVATION_TTL, MAX_WINDOW_MS, Policy, PolicySet, TimeZone, is_policy_name,
 };
 use ratelimit_core::types::{HeaderStyle, names_authorization};
-use strum::VariantArray;
 use toml::de::DeValue;
 
+use super::ambiguity::{entry_without_braces, is_stray_limit, is_stray_override};
 use super::file_overrides::FileOverrideTarget;
 use super::reader::{TomlField, TomlTable};
 use super::redundancy::{ineffective_block, redundant_limits};
+use super::{MAX_POLICY_TEXT_BYTES, render_policies};
 use crate::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
 use crate::source::{Reporter, SourceFile, Span};
+use crate::units::suggest_period;
 
 /// The upper bound of `max_policies`. Each policy takes memory and has its own metrics.
 const MAX_POLICIES: usize = 65_536;
@@ -72,10 +74,25 @@ pub(super) const RULE_KEYS: &[&str] = &[
 ];
 pub(super) const ENTRY_KEYS: &[&str] = &["key", "value", "exact"];
 
-pub(crate) fn parse(source: &SourceFile) -> Result<Validated<PolicySet>, ConfigError> {
+/// What a text is read for, which decides how much is demanded of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// A new file, which any cluster must be able to take.
+    Cluster,
+    /// A new file of a single node, which does not have to fit into a message.
+    SingleNode,
+    /// Policies that a cluster has accepted before, perhaps under a release that refused less.
+    Stored,
+}
+
+pub(crate) fn parse(
+    source: &SourceFile,
+    purpose: Purpose,
+) -> Result<Validated<PolicySet>, ConfigError> {
     let (root, reporter) = source.parse();
     let mut parser = PolicyParser {
         reporter: &reporter,
+        purpose,
         policy_names: BTreeSet::new(),
         concurrency_policies: BTreeSet::new(),
         plain_text_policies: BTreeSet::new(),
@@ -92,12 +109,38 @@ pub(crate) fn parse(source: &SourceFile) -> Result<Validated<PolicySet>, ConfigE
             Some("add one, such as `policy.api.limit = \"100/min\"`"),
         ));
     }
-    Ok(set)
+    if purpose == Purpose::Cluster {
+        set.warnings.extend(check_length(source, &set.value));
+    }
+    Validated::new(set.value, set.warnings)
+}
+
+/// `policy apply` sends the file as it is written, and a node sends its own file as it is rendered.
+fn check_length(source: &SourceFile, set: &PolicySet) -> Option<Diagnostic> {
+    let written = source.text().len();
+    let rendered = render_policies(set).len();
+    let length = if written > MAX_POLICY_TEXT_BYTES {
+        format!("the file has {written} bytes")
+    } else if rendered > MAX_POLICY_TEXT_BYTES {
+        format!("with their defaults written out, the policies have {rendered} bytes")
+    } else {
+        return None;
+    };
+    Some(Diagnostic::new(
+        Severity::Error,
+        source.name(),
+        None,
+        &format!("{length}, but a cluster accepts at most {MAX_POLICY_TEXT_BYTES}"),
+        Some(
+            "move the overrides of single keys out of the file, with `ratelimitctl override import`",
+        ),
+    ))
 }
 
 /// Each method reports the errors in its part of the file and returns what it could read.
 struct PolicyParser<'a> {
     reporter: &'a Reporter<'a>,
+    purpose: Purpose,
     /// Includes invalid policies, so that rules which refer to them cause no further errors.
     policy_names: BTreeSet<&'a str>,
     /// The policies with a concurrency limit, also in a tier or a file override.
@@ -306,6 +349,15 @@ impl<'a> PolicyParser<'a> {
                 let hint = "for limits that only one key has, set an override instead";
                 self.reporter.error(&key.span(), message, Some(hint));
             }
+            let is_bare = self.reporter.slice(&key.span()) == name;
+            if is_stray_override(name) {
+                let message = format!("a tier in [{}] is named like an address", table.name);
+                let hint = "move the line under [policy.NAME.override]";
+                self.refuse_if_new(&key.span(), message, hint);
+            }
+            if is_bare && self.is_stray_setting(table, &field, &key.span()) {
+                continue;
+            }
             if field.value.is_table() {
                 let hint = "write `NAME = [\"600/min\", …]`, and quote a name that contains dots";
                 let expected = "a limit or an array of limits";
@@ -321,6 +373,10 @@ impl<'a> PolicyParser<'a> {
         let mut file_overrides = BTreeMap::new();
         for (key, mut field) in table.entries() {
             let text = field.key;
+            let is_bare = self.reporter.slice(&key.span()) == text;
+            if is_bare && self.is_stray_setting(table, &field, &key.span()) {
+                continue;
+            }
             // Diagnostics are logged, so they must not mention the rate limit key.
             field.key = "override";
             let target =
@@ -345,6 +401,33 @@ impl<'a> PolicyParser<'a> {
             }
         }
         file_overrides
+    }
+
+    /// Reports a setting of a policy that stands in its `tier` or `override` table.
+    ///
+    /// `shadow = "10/min"` is a tier, because the setting of that name takes no limit.
+    fn is_stray_setting(&self, table: &TomlTable<'a>, field: &TomlField<'a>, span: &Span) -> bool {
+        let name = field.key;
+        let is_stray = if is_stray_limit(name) {
+            self.purpose != Purpose::Stored
+        } else {
+            let is_limit = |text: &str| text.parse::<LimitList>().is_ok();
+            let has_limits = field.value.is_array() || field.value.as_str().is_some_and(is_limit);
+            POLICY_KEYS.contains(&name) && !has_limits
+        };
+        if is_stray {
+            let message = format!("the setting `{name}` is under the header [{}]", table.name);
+            let hint = "move the line above that header; if a tier or key has this name, quote it";
+            self.reporter.error(span, message, Some(hint));
+        }
+        is_stray
+    }
+
+    /// Reports an error that must not keep stored policies from loading.
+    fn refuse_if_new(&self, span: &Span, message: String, hint: &str) {
+        if self.purpose != Purpose::Stored {
+            self.reporter.error(span, message, Some(hint));
+        }
     }
 
     /// Like [`Self::limits`], where there can be no shadow limit.
@@ -424,13 +507,8 @@ impl<'a> PolicyParser<'a> {
             | LimitError::Burst { text }
             | LimitError::NotAlone { text } => (text.as_str(), None),
             LimitError::Unit { text } | LimitError::CalendarPeriod { text } => {
-                let periods: Vec<_> = CalendarPeriod::VARIANTS
-                    .iter()
-                    .map(|period| format!("calendar-{period}"))
-                    .collect();
-                let units = UNITS.iter().map(|&(name, _)| name);
-                let known = units.chain(periods.iter().map(String::as_str));
-                (text.as_str(), self.reporter.did_you_mean(text, known))
+                let hint = suggest_period(text).map(|unit| format!("did you mean `{unit}`?"));
+                (text.as_str(), hint)
             }
             LimitError::Syntax { text } => {
                 let number = text.split(' ').next().unwrap_or_default();
@@ -649,6 +727,15 @@ impl<'a> PolicyParser<'a> {
             let span = self.reporter.subspan(&field.span, &missing);
             let hint = self.reporter.did_you_mean(&missing, names);
             self.reporter.error(&span, message, hint.as_deref());
+        } else if let Some(name) = entry_without_braces(&template, entries) {
+            let name = truncate(name);
+            let message =
+                format!("`key` has `{name}` as plain text, so all its values would share one key");
+            let hint = format!(
+                "write `{{{name}}}` for the entry's value, or give a shared key another name, \
+                 such as \"all\""
+            );
+            self.refuse_if_new(&field.span, message, &hint);
         }
         Some(template)
     }

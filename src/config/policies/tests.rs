@@ -146,7 +146,10 @@ fn the_sample_has_no_warnings_and_shows_the_defaults() {
     }
 
     assert_eq!(set.policies["login"].limits.to_string(), "5/min, 20/hour");
-    assert_eq!(set.policies["per-address"].on_failure, OnFailure::Allow);
+    for (name, policy) in &set.policies {
+        assert_eq!(policy.on_failure, OnFailure::Deny, "{name}");
+        assert_eq!(policy.durability, None, "{name}");
+    }
     assert!(set.policies["search-trial"].shadow);
     assert_eq!(set.policies["export"].shadow_limits, Some(limits("30/min")));
 }
@@ -721,7 +724,7 @@ proptest! {
             policies, max_policies, allow_inline_limits, max_inline_pause, ..PolicySet::default()
         };
         let text = render_policies(&set);
-        prop_assert_eq!(parse_text(&text).expect(&text).value, set);
+        prop_assert_eq!(PolicyFile::parse_stored("f", &text).expect(&text).value, set);
     }
 
     #[test]
@@ -741,7 +744,7 @@ proptest! {
             set.descriptors.insert(name, DomainRules::new(headers, rules));
         }
         let text = render_policies(&set);
-        prop_assert_eq!(parse_text(&text).expect(&text).value, set);
+        prop_assert_eq!(PolicyFile::parse_stored("f", &text).expect(&text).value, set);
     }
 
     #[test]
@@ -771,4 +774,103 @@ fn secret_keys_allow_file_overrides_only_for_addresses() {
     for key in ["10.0.0.0/8", "192.0.2.1", "2001:db8::/48"] {
         assert_diagnostics(&text(key), &[]);
     }
+}
+
+/// Asserts that `text` is refused as a new file, and still loads if a cluster has stored it.
+#[track_caller]
+fn assert_refused_only_if_new(text: &str, expected: &str) {
+    assert_diagnostics(text, &[expected]);
+    let stored = PolicyFile::parse_stored("f", text).unwrap().value;
+    let rendered = render_policies(&stored);
+    assert_eq!(
+        PolicyFile::parse_stored("f", &rendered).unwrap().value,
+        stored
+    );
+}
+
+#[test]
+fn a_line_under_the_wrong_header_does_not_become_a_tier_or_an_override() {
+    let under = |table, line| format!("[policy.a]\nlimit = '1/s'\n[policy.a.{table}]\n{line}");
+    for table in ["tier", "override"] {
+        let stray = "4:1: error: the setting ... quote it";
+        for line in ["limit = '5/min'", "limits = ['5/min', '9/day']"] {
+            assert_refused_only_if_new(&under(table, line), stray);
+        }
+        for line in ["shadow = true", "block_for = '1min'", "max_keys = 5"] {
+            assert_diagnostics(&under(table, line), &[stray]);
+        }
+        for line in ["'limits' = '5/min'", "shadow = '5/min'"] {
+            assert_diagnostics(&under(table, line), &[]);
+        }
+    }
+    assert_refused_only_if_new(
+        &under("tier", "'192.0.2.1' = 'blocked'"),
+        "4:1: error: ... under [policy.NAME.override]",
+    );
+}
+
+#[test]
+fn a_key_that_names_an_entry_must_take_its_value() {
+    let rule = |key| {
+        format!(
+            "policy.a.limit = '1/s'\n[[envoy]]\ndomain = 'd'\n[[envoy.rule]]\npolicy = 'a'\n\
+             match = [{{ key = 'remote_address' }}, {{ key = 'path', value = '/path/*' }}]\n\
+             key = '{key}'"
+        )
+    };
+    for key in [
+        "remote_address",
+        "Remote-Address",
+        "$remote_address",
+        "{{remote_address}}",
+        "{path}:remote_address",
+        "{remote_address}|path",
+    ] {
+        assert_refused_only_if_new(&rule(key), "7:7: error: `key` has ... such as \"all\"");
+    }
+    for key in [
+        "all",
+        "all-paths",
+        "remote_address:{remote_address}",
+        "{remote_address}|/path/*",
+    ] {
+        assert_diagnostics(&rule(key), &[]);
+    }
+}
+
+#[test]
+fn a_hint_never_changes_the_length_of_a_unit() {
+    for (unit, expected) in [
+        ("mo", Some("calendar-month")),
+        ("mon", Some("calendar-month")),
+        ("mnth", Some("calendar-month")),
+        ("yr", Some("calendar-year")),
+        ("mn", Some("min")),
+        ("H", Some("h")),
+        ("M", None),
+        ("us", None),
+    ] {
+        let error = parse_text(&format!("policy.a.limit = '9/{unit}'")).unwrap_err();
+        let expected = expected.map(|unit| format!("did you mean `{unit}`?"));
+        assert_eq!(error.diagnostics()[0].hint, expected, "{unit}");
+    }
+    assert_diagnostics(
+        "[policy.a]\nlimit = '1/s'\nblock_for = '1mo'",
+        &["3:13: error: ... such as \"30s\" or \"10min\""],
+    );
+}
+
+#[test]
+fn a_new_file_must_fit_into_a_message_as_written_and_as_rendered() {
+    let comment = "#".repeat(MAX_POLICY_TEXT_BYTES);
+    assert_refused_only_if_new(
+        &format!("policy.a.limit = '1/s'\n{comment}"),
+        "f: error: the file has ... `ratelimitctl override import`",
+    );
+
+    let policies: Vec<_> = (0..20_000).map(|n| format!("p{n}.limit='1/s'")).collect();
+    assert_refused_only_if_new(
+        &format!("max_policies = 20000\n[policy]\n{}", policies.join("\n")),
+        "f: error: with their defaults written out...",
+    );
 }

@@ -91,7 +91,7 @@ fn validate(file: &Path, no_files: bool) -> Result<(ConfigFileKind, Vec<Diagnost
     let mut diagnostics = node.warnings;
 
     let mut problems = credential_problems(&config);
-    match PolicyFile::new(&config.policies).load() {
+    match PolicyFile::of_node(&config).load() {
         Ok(policies) => diagnostics.extend(policies.warnings),
         Err(error) if is_initialized(&config.data_dir) => {
             let context = "the node would start with its stored policies";

@@ -270,6 +270,8 @@ impl<'a> DevCluster<'a> {
 
         // Several nodes, or parallel test suites, share the cores. 0 selects the usual number.
         let default_workers = usize::from(arguments.nodes > 1 || arguments.json);
+        // The counts are thrown away, and in a container the port cannot be on loopback.
+        let is_public = !http.ip().to_canonical().is_loopback();
         let settings = format!(
             "data_dir = \"node-{number}\"\n\
              listen = \"{quic}\"\n\
@@ -284,6 +286,7 @@ impl<'a> DevCluster<'a> {
              log.format = \"{format}\"\n\
              log.level = {level}\n\
              http.listen = \"{http}\"\n\
+             http.allow_anonymous = {is_public}\n\
              http.token_name = \"dev\"\n\
              http.token_file = \"token\"\n\
              {resp}\

@@ -156,7 +156,7 @@ fn prepare(mut config: NodeConfig) -> anyhow::Result<Prepared> {
     check_magic_number(&config.data_dir)?;
     advertise::infer(&mut config)?;
     advertise::check_ip_version(&config)?;
-    let mut watcher = PolicyFileWatcher::start(PolicyFile::new(&config.policies));
+    let mut watcher = PolicyFileWatcher::start(PolicyFile::of_node(&config));
     let policies = match watcher.load() {
         // With no stored policies to fall back on, fail before creating any files.
         Err(error) if !is_initialized(&config.data_dir) => return Err(explain(error, &needs)),

@@ -174,7 +174,7 @@ fn banner(node: &Node, config: &NodeConfig, is_first_run: bool) -> String {
     let data_dir = absolute(&config.data_dir);
     let data_state = if is_first_run { "created" } else { "resumed" };
     let policy_file = absolute(&config.policies);
-    let policies = PolicyFile::new(&policy_file).load().ok();
+    let policies = PolicyFile::of_node(config).load().ok();
     let policy_state = match policies {
         Some(_) if config.follow_policies => "reloaded when it changes",
         Some(_) => "not followed, because follow_policies is false",
@@ -206,12 +206,6 @@ fn banner(node: &Node, config: &NodeConfig, is_first_run: bool) -> String {
         format!("  ratelimitctl usage {policy} user-42"),
     ]);
 
-    if config.http.is_public() && !config.requires_token() {
-        lines.push(format!(
-            "\nChecks need no token, so anyone who can reach the HTTP port can use up any limit.\n\
-             It is safe to expose only with a token: run `start --http {http} --require-token`."
-        ));
-    }
     lines.push("\nCtrl-C stops the node and keeps its data.".to_owned());
     lines.join("\n")
 }

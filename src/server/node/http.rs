@@ -77,7 +77,13 @@ impl HttpHandle {
 pub fn check_frontend_files(config: &NodeConfig) -> Vec<StartError> {
     let errors = [
         load_https(&config.http, &config.resp, &Revocations::default()).err(),
-        Tokens::load(&config.http, &config.resp, Some(&config.data_dir)).err(),
+        Tokens::load(
+            &config.http,
+            &config.resp,
+            config.insecure,
+            Some(&config.data_dir),
+        )
+        .err(),
     ];
     errors.into_iter().flatten().collect()
 }

@@ -122,7 +122,12 @@ impl Node {
         let address = sockets[0].local_addr().unwrap_or(options.listen);
         let tokens = match &options.inherited_tokens {
             Some(tokens) => tokens.clone(),
-            None => Tokens::load(&options.http, &options.resp, options.data_dir.as_deref())?,
+            None => Tokens::load(
+                &options.http,
+                &options.resp,
+                options.insecure,
+                options.data_dir.as_deref(),
+            )?,
         };
 
         let cluster_options = options.cluster_options(address);

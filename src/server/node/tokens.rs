@@ -14,6 +14,7 @@ use ratelimit_config::{BearerToken, HttpConfig, InvalidToken, RespConfig, TokenC
 use ratelimit_core::protocol::admin::SettingDigest;
 use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::telemetry::error_chain;
+use ratelimit_core::text;
 use ratelimit_core::types::KeyFrom;
 use ratelimit_transport::secret_file;
 
@@ -35,6 +36,9 @@ pub(crate) struct Tokens {
     data_dir: Option<PathBuf>,
     /// Whether any listener accepts tokens. If not, their files need not exist.
     are_used: bool,
+    /// Whether strangers can reach a listener, which `insecure` has not opened to them. Only
+    /// `allow_anonymous` then spares them a token.
+    is_exposed: bool,
     /// If so, a client token would become the key of all requests that carry it.
     is_key_from_authorization: bool,
 }
@@ -57,12 +61,14 @@ impl Tokens {
     pub(super) fn load(
         http: &HttpConfig,
         resp: &RespConfig,
+        insecure: bool,
         data_dir: Option<&Path>,
     ) -> Result<Self, StartError> {
         let are_used = http.listen.or(http.probe_listen).or(resp.listen).is_some();
+        let is_exposed = (http.is_public() || resp.is_public()) && !insecure;
         let state = data_dir.map(AccessState::load).unwrap_or_default();
         let loaded = if are_used {
-            read_tokens(http, &state)?
+            read_tokens(http, &state, is_exposed)?
         } else {
             let tokens = Vec::new();
             LoadedTokens { tokens, state }
@@ -77,6 +83,7 @@ impl Tokens {
             current: Arc::new(Mutex::new(loaded)),
             data_dir: data_dir.map(Path::to_owned),
             are_used,
+            is_exposed,
             is_key_from_authorization: http.key_from.contains(&authorization),
         })
     }
@@ -110,7 +117,7 @@ impl Tokens {
         }
 
         let mut current = self.current.lock();
-        let loaded = read_tokens(http, &current.state)?;
+        let loaded = read_tokens(http, &current.state, self.is_exposed)?;
         self.apply(&loaded);
         if current.state.requires_token && !loaded.state.requires_token {
             tracing::warn!("checks no longer need a token, because allow_anonymous is set");
@@ -241,8 +248,12 @@ impl From<TokenError> for StartError {
 }
 
 /// Reads the tokens of `config`, for a node whose state has been `old` so far.
-fn read_tokens(config: &HttpConfig, old: &AccessState) -> Result<LoadedTokens, TokenError> {
-    let mut state = AccessState::new(config.requires_token(old.requires_token));
+fn read_tokens(
+    config: &HttpConfig,
+    old: &AccessState,
+    is_exposed: bool,
+) -> Result<LoadedTokens, TokenError> {
+    let mut state = AccessState::new(config.requires_token(old.requires_token || is_exposed));
     let mut tokens = Vec::new();
     if let Some(secret) = &config.token {
         let token = AccessToken::admin(&config.token_name, secret.clone());
@@ -298,6 +309,7 @@ fn read_token_file(file: &Path) -> Result<BearerToken, TokenError> {
     let path = file.display().to_string();
     let mut text = String::new();
     let read = secret_file::open(file)
+        .map(text::decode)
         .and_then(|file| file.take(MAX_TOKEN_FILE_BYTES).read_to_string(&mut text));
     match read {
         Ok(_) => BearerToken::parse(&text).map_err(|source| TokenError::Parse { path, source }),

@@ -7,15 +7,16 @@
 //! lock out all certificates of the other.
 
 use std::collections::BTreeSet;
+use std::future;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, future};
 
 use quinn::Connection;
 use ratelimit_core::api::{CertError, new_cert_error};
 use ratelimit_core::runtime::simulation;
+use ratelimit_core::text;
 use ratelimit_core::types::Role;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
@@ -49,7 +50,7 @@ pub(crate) struct RevocationList {
 impl RevocationList {
     /// Reads all lists in a file, which may be missing or empty.
     pub(crate) fn read_all(path: &Path) -> Result<Vec<Self>, CertError> {
-        let text = match fs::read_to_string(path) {
+        let text = match text::read_to_string(path) {
             Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
             Err(source) => {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use ratelimit_core::protocol::admin::CertKind;
+use ratelimit_core::text;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::danger::ClientCertVerifier;
@@ -257,7 +258,11 @@ fn read_file(
     what: &'static str,
 ) -> Result<Vec<u8>, WebTlsError> {
     let mut text = Vec::new();
-    let result = file.and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut text));
+    let result = file.and_then(|file| {
+        text::decode(file)
+            .take(MAX_FILE_BYTES)
+            .read_to_end(&mut text)
+    });
     result.map_err(|source| WebTlsError::Read {
         what,
         path: path.to_owned(),

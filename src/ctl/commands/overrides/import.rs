@@ -71,7 +71,7 @@ impl ImportArgs {
                 active.map(|active| (active, key_hasher(admin)))
             })
             .await?;
-        let policies = PolicyFile::parse("the active policies", &active.text)
+        let policies = PolicyFile::parse_stored("the active policies", &active.text)
             .map_err(CliError::internal)?
             .value;
 

@@ -18,8 +18,9 @@ use diff::{ChangeKind, PolicyChange};
 use ratelimit_client::Error;
 use ratelimit_client::admin::{ActivePolicies, Admin, PolicyTag};
 use ratelimit_cluster::overview::nodes_with_differing_file;
-use ratelimit_config::PolicyFile;
+use ratelimit_config::{MAX_POLICY_TEXT_BYTES, PolicyFile};
 use ratelimit_core::policy::PolicySet;
+use ratelimit_core::text;
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -50,9 +51,6 @@ which replaces what you have applied. `ratelimitd start` and `ratelimitd dev` wo
 you have such nodes, make the same change in their policy file.
 
 `replay` and `import` do not contact a node. The other commands require an admin certificate.";
-
-/// An admin request is limited to 1 MiB, including its envelope.
-const MAX_FILE_BYTES: usize = 1024 * 1024 - 1024;
 
 const PROPAGATION_POLLS: usize = 10;
 const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -215,7 +213,7 @@ async fn compare(
 /// Parses policies that come from the cluster.
 fn parse(policies: &ActivePolicies) -> Result<PolicySet, CliError> {
     let name = format!("version {}", policies.version);
-    let parsed = PolicyFile::parse(&name, &policies.text).map_err(|error| {
+    let parsed = PolicyFile::parse_stored(&name, &policies.text).map_err(|error| {
         CliError::internal(error).hint("the node may run a newer version than ratelimitctl")
     })?;
     Ok(parsed.value)
@@ -394,13 +392,15 @@ impl LocalPolicies {
         let mut text = String::new();
         File::open(path)
             .and_then(|file| {
-                file.take(MAX_FILE_BYTES as u64 + 1)
+                text::decode(file)
+                    .take(MAX_POLICY_TEXT_BYTES as u64 + 1)
                     .read_to_string(&mut text)
             })
             .with_context(|| format!("cannot read {name}"))
             .map_err(CliError::usage)?;
-        if text.len() > MAX_FILE_BYTES {
-            let message = format!("{name} exceeds the cluster's limit of {MAX_FILE_BYTES} bytes");
+        if text.len() > MAX_POLICY_TEXT_BYTES {
+            let message =
+                format!("{name} exceeds the cluster's limit of {MAX_POLICY_TEXT_BYTES} bytes");
             return Err(CliError::message(Exit::Usage, message));
         }
 

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use ratelimit_client::admin::ActivePolicies;
+use ratelimit_core::text;
 use ratelimit_transport::atomic_file::{self, IfExists, Readers};
 
 /// Some editors put this in front of the first line.
@@ -43,7 +44,7 @@ pub(super) fn update_file(path: &Path, active: &ActivePolicies) -> io::Result<()
     }
 
     // Read again, because the file may have been edited during the prompt.
-    let text = std::fs::read_to_string(&path)?;
+    let text = text::read_to_string(&path)?;
     // Under sudo, the directory's owner may have put a link to one of root's files in its place.
     if find(&text).is_none() {
         return Err(io::Error::other("it no longer has a version line"));

@@ -130,7 +130,7 @@ async fn version(request: ApiRequest) -> ApiResult {
 /// A `caller` that is limited to some policies gets only those, and no Envoy rules.
 async fn to_canonical(text: String, caller: Caller) -> Result<String, ApiError> {
     let render = move || {
-        let mut set = PolicyFile::parse("the version", &text).ok()?.value;
+        let mut set = PolicyFile::parse_stored("the version", &text).ok()?.value;
         if caller.is_limited() {
             set.policies.retain(|name, _| caller.covers(name));
             set.descriptors = DescriptorRules::default();
