@@ -7,6 +7,7 @@ use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
 
 use flate2::bufread::MultiGzDecoder;
+use ratelimit_core::text;
 
 /// Web servers limit the request line to between 8 and 32 KiB.
 pub(crate) const MAX_LINE_BYTES: usize = 64 * 1024;
@@ -47,12 +48,11 @@ pub(crate) fn open(path: &Path) -> Result<LineReader<Box<dyn BufRead>>, OpenErro
         path: path.display().to_string(),
         source,
     };
-    let raw: Box<dyn Read> = if path == Path::new("-") {
+    let mut raw: Box<dyn Read> = if path == Path::new("-") {
         Box::new(io::stdin().lock())
     } else {
         Box::new(File::open(path).map_err(io_error)?)
     };
-    let mut raw = BufReader::with_capacity(READ_BUFFER_BYTES, raw);
 
     // Stdin cannot seek, so the bytes that reveal the format are put back in front of the rest.
     let mut head = Vec::new();
@@ -63,18 +63,16 @@ pub(crate) fn open(path: &Path) -> Result<LineReader<Box<dyn BufRead>>, OpenErro
     let program = detect_compression(&head);
     let input = Cursor::new(head).chain(raw);
 
-    let reader: Box<dyn BufRead> = match program {
+    let bytes: Box<dyn Read> = match program {
         None => Box::new(input),
-        Some("gzip") => Box::new(BufReader::with_capacity(
-            READ_BUFFER_BYTES,
-            MultiGzDecoder::new(input),
-        )),
+        Some("gzip") => Box::new(MultiGzDecoder::new(BufReader::new(input))),
         Some(program) => {
             let path = path.display().to_string();
             return Err(OpenError::Compressed { path, program });
         }
     };
-    Ok(LineReader::new(reader))
+    let reader = BufReader::with_capacity(READ_BUFFER_BYTES, text::decode(bytes));
+    Ok(LineReader::new(Box::new(reader)))
 }
 
 fn detect_compression(head: &[u8]) -> Option<&'static str> {

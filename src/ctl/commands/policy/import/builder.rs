@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
 use ratelimit_config::HeaderStyle;
-use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::{
     DescriptorRule, DomainRules, EntryMatch, KeyTemplate, RuleAction, ValueMatch, join_values,
 };
@@ -125,8 +124,6 @@ impl PolicySetBuilder {
         let mut set = PolicySet::default();
         set.max_policies = set.max_policies.max(count);
         set.policies = self.policies;
-        // envoyproxy/ratelimit counts each IPv6 address separately.
-        set.ipv6_prefix = Ipv6Prefix::MAX;
         for (domain, mut rules) in self.domains {
             // Replacing a name that no rule has is harmless in the input, but an error in the
             // output.

@@ -1,5 +1,6 @@
 //! `policy import`: converts the configuration of envoyproxy/ratelimit to a `limits.toml`.
 
+mod allowance;
 mod builder;
 mod envoy;
 mod report;
@@ -16,6 +17,7 @@ use anyhow::{Context, ensure};
 use builder::PolicySetBuilder;
 use clap::Subcommand;
 use ratelimit_config::render_policies;
+use ratelimit_core::text;
 use report::{ImportNote, NoteKind};
 use serde::Serialize;
 use yaml::YamlText;
@@ -30,9 +32,10 @@ Examples:
   kubectl get configmap ratelimit -o yaml |
     ratelimitctl policy import envoy /dev/stdin > limits.toml
 
-The command prints a complete limits.toml that behaves like the input, with three differences: the \
-windows slide instead of being fixed, denied requests are not counted, and an outage denies requests \
-unless you add `on_failure = \"allow\"` to the policies. The input can also be a Kubernetes \
+The command prints a complete limits.toml that behaves like the input, with four differences: the \
+windows slide instead of being fixed, denied requests are not counted, the IPv6 addresses of one /64 \
+network count as one key unless you set `ipv6_prefix = 128`, and an outage denies requests unless \
+you add `on_failure = \"allow\"` to the policies. The input can also be a Kubernetes \
 ConfigMap or a file of Helm values that contains the configuration.
 
 If the input is invalid or cannot be converted exactly, the command prints the reasons on stderr \
@@ -109,7 +112,8 @@ impl InputFile {
         let mut text = String::new();
         File::open(path)
             .and_then(|file| {
-                file.take(MAX_FILE_BYTES as u64 + 1)
+                text::decode(file)
+                    .take(MAX_FILE_BYTES as u64 + 1)
                     .read_to_string(&mut text)
             })
             .with_context(|| format!("cannot read {name}"))?;

@@ -2,6 +2,8 @@
 
 use saphyr::{LoadableYamlNode, MarkedYaml, Scalar, ScanError, YamlData};
 
+use super::allowance::Allowance;
+
 /// The documents of a file, or of a string inside one.
 #[derive(Debug)]
 pub(super) struct YamlText {
@@ -11,15 +13,23 @@ pub(super) struct YamlText {
     /// The lines of the file that the text starts and ends on.
     first_line: usize,
     last_line: usize,
+    /// For the texts in its strings.
+    allowance: Allowance,
 }
 
 impl YamlText {
     pub(super) fn parse(text: &str) -> Result<Self, ScanError> {
+        Self::parse_within(text, &Allowance::for_file())
+    }
+
+    fn parse_within(text: &str, allowance: &Allowance) -> Result<Self, ScanError> {
+        let allowance = allowance.admit(text)?;
         Ok(Self {
             documents: MarkedYaml::load_from_str(text)?,
             chars: text.chars().collect(),
             first_line: 1,
             last_line: usize::MAX,
+            allowance,
         })
     }
 
@@ -62,7 +72,7 @@ impl<'y> YamlNode<'y> {
         Ok(YamlText {
             first_line: self.line(),
             last_line: self.source.line_in_file(self.yaml.span.end.line()),
-            ..YamlText::parse(&self.text().unwrap_or_default())?
+            ..YamlText::parse_within(&self.text().unwrap_or_default(), &self.source.allowance)?
         })
     }
 

@@ -371,6 +371,7 @@ mod tests {
         ("JSON", r#"{"ts":1431857103.0001,"request":{"remote_ip":"10.0.0.2","client_ip":"192.0.2.1","uri":"/a%20b?q=1"}}"#),
         ("JSON", r#"{"time_iso8601":"2015-05-17T12:05:03+02:00","remote_addr":"192.0.2.1","request":"GET /a%20b HTTP/1.1"}"#),
         ("JSON", r#"{"start_time":"2015-05-17T10:05:03.000Z","downstream_remote_address":"192.0.2.1:5000","path":"/a%20b"}"#),
+        ("JSON", r#"{"start_time":"2015-05-17T10:05:03.000Z","downstream_remote_address":"192.0.2.1:5000","x-envoy-origin-path":"/a%20b"}"#),
         ("JSON", r#"{ "@timestamp": "2015-05-17T10:05:03Z", "client.ip": "192.0.2.1", "url": {"path": "/a%20b"}, "message": "done" }"#),
     ];
 

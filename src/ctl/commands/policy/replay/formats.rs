@@ -68,8 +68,8 @@ pub(super) const ANY_TIMESTAMP: &str = r".*?(?<time>TIME)";
 /// The fields in which container runtimes and log collectors wrap the original line.
 pub(super) const WRAPPER_FIELDS: &[&str] = &["log", "message", "MESSAGE", "textPayload", "_raw"];
 
-// The field names of nginx, Caddy, Envoy, Traefik, Cloudflare, Google Cloud and the Elastic Common
-// Schema, most specific first. A dot selects a member of a nested object.
+// The field names of nginx, Caddy, Envoy, Envoy Gateway, Traefik, Cloudflare, Google Cloud and the
+// Elastic Common Schema, most specific first. A dot selects a member of a nested object.
 
 #[rustfmt::skip]
 pub(super) const TIME_FIELDS: &[&str] = &[
@@ -96,5 +96,5 @@ pub(super) const USER_FIELDS: &[&str] = &[
 #[rustfmt::skip]
 pub(super) const PATH_FIELDS: &[&str] = &[
     "request.uri", "request_uri", "RequestPath", "ClientRequestURI", "httpRequest.requestUrl",
-    "url.path", "req.url", "path", "uri", "url", "request",
+    "url.path", "req.url", "x-envoy-origin-path", "path", "uri", "url", "request",
 ];

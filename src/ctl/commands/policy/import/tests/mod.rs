@@ -127,7 +127,7 @@ fn imports_an_envoy_file() {
     let rule = |path| edge.find(&[("path", path)]).unwrap();
     assert_eq!(rule("/api/a").replaces, ["other"]);
     assert_eq!(rule("/").name.as_deref(), Some("other"));
-    assert_eq!(set.ipv6_prefix.bits(), 128);
+    assert_eq!(set.ipv6_prefix.bits(), 64);
 }
 
 /// Asserts that the descriptors are refused, and whether `--allow-lossy` accepts them.
