@@ -16,4 +16,5 @@ mod overrides;
 mod pattern_keys;
 mod policy;
 mod replay;
+mod saved_files;
 mod wal;

@@ -60,10 +60,10 @@ impl InProcessNode {
         Self { node, certs }
     }
 
-    /// Starts a node with the policies of a `limits.toml`.
+    /// Starts a node that has stored the policies of a `limits.toml`.
     pub(crate) fn from_toml(text: &str) -> Self {
         let server = Self::start(&[]);
-        let set = PolicyFile::parse("limits.toml", text).unwrap().value;
+        let set = PolicyFile::parse_stored("limits.toml", text).unwrap().value;
         assert!(server.node.set_policies(&set).unwrap());
         server
     }

@@ -141,7 +141,10 @@ fn an_import_with_an_invalid_line_sets_nothing_unless_told_to_skip_it() {
     assert_eq!(run(&server, "override list")["overrides"], json!([]));
 
     let imported = server.json(&["override", "import", path, "--skip-invalid"]);
-    assert_eq!(imported, json!({"imported": 2000, "skipped": 1}));
+    assert_eq!(
+        imported,
+        json!({"imported": 2000, "ended": 0, "skipped": 1})
+    );
     let export = server.ctl(&["override", "export"]);
     let mut exported: Vec<_> = text(&export.stdout).lines().collect();
     exported.sort_unstable();

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use ratelimit_core::api::OverrideFilter;
 use ratelimit_core::policy::OverrideLayer;
+use ratelimit_engine::clock;
 use ratelimit_server::cli::output_file::{FileKind, OutputFile, ReplaceArgs};
 use ratelimit_server::json::OverrideBody;
 use serde::Serialize;
@@ -19,13 +20,14 @@ use crate::output::{Output, Page, Render, StdoutError, Table};
 use crate::retry::retry;
 
 const EXPORT_HELP: &str = r#"Each line of the output is one override, in the format of the HTTP API:
-  {"policy":"api","key":"user-7","layer":"temporary","tier":"pro","expires_in_ms":60000}
+  {"policy":"api","key":"bob","layer":"temporary","tier":"pro","expires_in_ms":60000,"exported_at_ms":1800000000000}
   {"policy":"api","key":"user-666","layer":"block","limits":["blocked"]}
 
 A key has a line for each of its layers: block, temporary and permanent.
-`expires_in_ms` is the time that the override has left. The export leaves out
-pauses, and the automatic blocks that a policy's `block_for` setting imposes. An
-override that is set or deleted during the export may or may not be included.
+`expires_in_ms` is the time that the override had left at `exported_at_ms`, which
+is a Unix time. The export leaves out pauses, and the automatic blocks that a
+policy's `block_for` setting imposes. An override that is set or deleted during
+the export may or may not be included.
 
 If FILE holds an earlier export, the command replaces it once the new export is
 complete. If the new export is empty, or FILE holds anything else, the command
@@ -43,11 +45,12 @@ struct Selection {
 }
 
 impl Selection {
-    /// Passes each selected override to `visit`, until that breaks or fails.
+    /// Passes each selected override to `visit`, with the Unix time at which it was read, until
+    /// that breaks or fails.
     async fn scan(
         &self,
         connector: &Connector,
-        mut visit: impl FnMut(OverrideBody) -> Result<ControlFlow<()>, CliError>,
+        mut visit: impl FnMut(OverrideBody, u64) -> Result<ControlFlow<()>, CliError>,
     ) -> Result<(), CliError> {
         let filter = OverrideFilter {
             policy: self.policy.clone(),
@@ -60,9 +63,10 @@ impl Selection {
                 loop {
                     let page = retry(async || client.list_overrides(&filter, cursor.clone()).await)
                         .await?;
+                    let read_at_ms = clock::wall_now_ms();
                     is_empty &= page.entries.is_empty();
                     for entry in page.entries {
-                        if visit(entry.into())?.is_break() {
+                        if visit(entry.into(), read_at_ms)?.is_break() {
                             return Ok(());
                         }
                     }
@@ -94,7 +98,7 @@ pub(super) struct ListArgs {
 impl ListArgs {
     pub(super) async fn run(self, connector: &Connector, output: Output) -> Result<(), CliError> {
         let mut list = ListOutput::default();
-        let visit = |object| {
+        let visit = |object, _| {
             if list.overrides.len() == self.max {
                 list.truncated = true;
                 return Ok(ControlFlow::Break(()));
@@ -182,13 +186,13 @@ impl ExportArgs {
     ) -> Result<u64, CliError> {
         let mut writer = BufWriter::new(writer);
         let mut count = 0;
-        let visit = |object: OverrideBody| {
+        let visit = |object: OverrideBody, read_at_ms| {
             // An import could only make it an admin's block, which a reset would not lift.
             if object.automatic {
                 return Ok(ControlFlow::Continue(()));
             }
-            let line =
-                serde_json::to_string(&ExportLine::new(object)).map_err(CliError::internal)?;
+            let line = serde_json::to_string(&ExportLine::new(object, read_at_ms))
+                .map_err(CliError::internal)?;
             writeln!(writer, "{line}").map_err(&write_error)?;
             count += 1;
             Ok(ControlFlow::Continue(()))

@@ -14,6 +14,7 @@ use ratelimit_core::api::Key;
 use ratelimit_core::policy::{KeyOverride, OverrideLayer, OverridePatch, PolicySet, ValidPatch};
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{MAX_KEY_BYTES, StateId};
+use ratelimit_engine::clock;
 use ratelimit_server::cli::progress::{clear_status, eprint_status};
 use serde::Serialize;
 
@@ -31,11 +32,15 @@ memory per million lines. It imports nothing if a line is invalid, or if two lin
 layer of the same key.
 
 Each line replaces the key's override in one layer (block, temporary or permanent), and leaves the \
-other layers as they are. The time until an override expires is counted from the import.
+other layers as they are. An exported override ends when it would have ended anyway, and is left \
+out if that time has passed. In a line without `exported_at_ms`, `expires_in_ms` counts from the \
+import.
 
 The command retries its requests during an outage. If the import still fails, it is safe to run it \
 again. Do not change the overrides of the same keys while an import is running, because it may \
 undo your changes.";
+
+const FORMAT_HINT: &str = r#"write one JSON object on each line, as `override export` does: {"policy":"api","key":"203.0.113.7","limits":["blocked"]} or {"policy":"api","key":"acme","tier":"pro"}"#;
 
 /// Each request waits for a sync, which concurrent requests share.
 const MAX_IN_FLIGHT: usize = 256;
@@ -79,6 +84,13 @@ impl ImportArgs {
             let context = format!("cannot read {}", self.file.display());
             CliError::usage(anyhow::Error::new(error).context(context))
         })?;
+        if file.invalid > 0 && !file.has_json_object {
+            let message = format!(
+                "{} is not in the JSON Lines format; nothing was imported",
+                self.file.display()
+            );
+            return Err(CliError::message(Exit::Negative, message).hint(FORMAT_HINT));
+        }
         for message in file.notes(&policies).iter().chain(&file.errors) {
             output::eprint_line(message);
         }
@@ -89,11 +101,12 @@ impl ImportArgs {
             return Err(CliError::message(Exit::Negative, message).hint(hint));
         }
 
-        connector
+        let imported = connector
             .with_admin_client(async |client| set_all(client, &file.valid).await)
             .await?;
         Ok(output.print(&ImportOutput {
-            imported: file.valid.len() as u64,
+            imported,
+            ended: file.valid.len() as u64 - imported,
             skipped: file.invalid,
         })?)
     }
@@ -111,21 +124,24 @@ impl ValidLine {
         parse(&self.json).expect("the line was validated")
     }
 
-    async fn set(&self, client: &Client) -> Result<(), Error> {
+    /// Returns false if the override has ended since its export.
+    async fn set(&self, client: &Client) -> Result<bool, Error> {
         let (object, patch) = self.parse();
-        let value = patch.value();
         let key = match &object.key_hash {
             Some(hash) => Key::Hash(hash.parse().expect("the line was validated")),
             None => Key::Text(&object.key),
         };
         retry(async || {
-            client
-                .import_override(&object.policy, key, value.clone())
-                .literal(true)
-                .await
+            let age_ms = object.age_ms(clock::wall_now_ms());
+            let mut value = patch.value().clone();
+            value.expires_in_ms = value.expires_in_ms.map(|ms| ms.saturating_sub(age_ms));
+            if value.expires_in_ms == Some(0) {
+                return Ok(false);
+            }
+            let import = client.import_override(&object.policy, key, value);
+            import.literal(true).await.map(|_| true)
         })
-        .await?;
-        Ok(())
+        .await
     }
 }
 
@@ -139,6 +155,8 @@ struct ImportFile {
     invalid: u64,
     /// The messages for the first invalid lines.
     errors: Vec<String>,
+    /// If no line is a JSON object, the file has another format, such as CSV.
+    has_json_object: bool,
 }
 
 impl ImportFile {
@@ -153,6 +171,7 @@ impl ImportFile {
             index_of_layer: HashMap::new(),
             invalid: 0,
             errors: Vec::new(),
+            has_json_object: false,
         };
         let mut number = 0;
         while let Some(line) = reader.next()? {
@@ -169,6 +188,8 @@ impl ImportFile {
                 continue;
             }
 
+            let line = json.trim_ascii();
+            file.has_json_object |= line.starts_with(b"{") && line.ends_with(b"}");
             if let Err(reason) = file.add(number, json, policies) {
                 file.reject(number, &reason);
             }
@@ -278,7 +299,8 @@ fn validate<'a>(
     ValidPatch::new(patch, policy, configured, key, policies.ipv6_prefix)
 }
 
-async fn set_all(client: &Client, lines: &[ValidLine]) -> Result<(), CliError> {
+/// Returns the number of overrides that were set. The others have ended.
+async fn set_all(client: &Client, lines: &[ValidLine]) -> Result<u64, CliError> {
     let mut results = stream::iter(lines)
         .map(|line| async move { (line.number, line.set(client).await) })
         .buffer_unordered(MAX_IN_FLIGHT);
@@ -291,10 +313,10 @@ async fn set_all(client: &Client, lines: &[ValidLine]) -> Result<(), CliError> {
         && let Some((line, result)) = results.next().await
     {
         match result {
-            Ok(()) => done += 1,
+            Ok(is_set) => done += u64::from(is_set),
             Err(error) => failures.push((line, error)),
         }
-        if done.is_multiple_of(1000) {
+        if done > 0 && done.is_multiple_of(1000) {
             eprint_status(&progress(done));
         }
     }
@@ -305,7 +327,7 @@ async fn set_all(client: &Client, lines: &[ValidLine]) -> Result<(), CliError> {
         output::eprint_line(&format!("line {line}: {error}"));
     }
     match failures.into_iter().next() {
-        None => Ok(()),
+        None => Ok(done),
         Some((_, error)) => {
             let hint = format!("{}; it is safe to repeat the import", progress(done));
             Err(CliError::from(error).hint(hint))
@@ -316,6 +338,8 @@ async fn set_all(client: &Client, lines: &[ValidLine]) -> Result<(), CliError> {
 #[derive(Debug, Serialize)]
 struct ImportOutput {
     imported: u64,
+    /// The number of overrides that have ended since their export.
+    ended: u64,
     /// The number of invalid lines.
     skipped: u64,
 }
@@ -323,6 +347,12 @@ struct ImportOutput {
 impl Render for ImportOutput {
     fn render(&self, page: &mut Page) {
         page.line(&format!("imported {}", plural(self.imported, "override")));
+        if self.ended > 0 {
+            page.line(&format!(
+                "left out {} that had ended",
+                plural(self.ended, "override")
+            ));
+        }
         if self.skipped > 0 {
             page.line(&format!("skipped {}", plural(self.skipped, "invalid line")));
         }

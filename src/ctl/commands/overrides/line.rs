@@ -25,6 +25,9 @@ pub(super) struct ExportLine {
     tier: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_in_ms: Option<u64>,
+    /// The Unix time from which `expires_in_ms` counts. Without it, that counts from the import.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exported_at_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reset_day: Option<u8>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -59,8 +62,8 @@ impl LimitList {
 
 impl ExportLine {
     /// Moves a hash to its own field. Marks a text as literal if an import could refuse it,
-    /// whatever its cluster's `ipv6_prefix`.
-    pub(super) fn new(body: OverrideBody) -> Self {
+    /// whatever its cluster's `ipv6_prefix`. The `body` was read at the Unix time `read_at_ms`.
+    pub(super) fn new(body: OverrideBody, read_at_ms: u64) -> Self {
         let is_hash = KeyHash::matches(&body.key);
         let is_refused = |prefix| looks_like_other_keys(&body.key, prefix);
         let literal = !is_hash && (is_refused(Ipv6Prefix::MIN) || is_refused(Ipv6Prefix::MAX));
@@ -77,12 +80,18 @@ impl ExportLine {
             limits: body.limits.map(LimitList::Array),
             tier: body.tier,
             expires_in_ms: body.expires_in_ms,
+            exported_at_ms: body.expires_in_ms.map(|_| read_at_ms),
             reset_day: body.reset_day,
             timezone: body.timezone,
             automatic: body.automatic,
             note: body.note,
             literal,
         }
+    }
+
+    /// The time that has passed since the export, which the override no longer has left.
+    pub(super) fn age_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.exported_at_ms.unwrap_or(now_ms))
     }
 
     /// Parses the limits. The error is a message for the user.
@@ -149,7 +158,11 @@ mod tests {
         ] {
             let body = OverrideBody::new("api", "k", value.clone());
             let json = serde_json::to_string(&body).unwrap();
-            assert_eq!(serde_json::to_string(&ExportLine::new(body)).unwrap(), json);
+            let exported = serde_json::to_string(&ExportLine::new(body, 7)).unwrap();
+            assert_eq!(
+                exported,
+                json.replace("2000,", r#"2000,"exported_at_ms":7,"#)
+            );
             assert_eq!(json, format!(r#"{{"policy":"api","key":"k",{expected}}}"#));
             let object: ExportLine = serde_json::from_str(&json).unwrap();
             assert_eq!(object.value(), Ok(value));
