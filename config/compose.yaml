@@ -6,6 +6,7 @@
 #   docker compose -f config/compose.yaml exec node-1 cat /etc/ratelimit/certs/admin.token
 #
 # The console and the HTTP API are at http://127.0.0.1:7480/, and the other nodes' at 7481 and 7482.
+# Checks need the token in client.token, which is beside admin.token.
 # The cluster follows config/limits.toml. `down` keeps the counts, and `down --volumes` deletes them.
 name: ratelimit
 
@@ -35,6 +36,7 @@ x-node: &node
 
 x-environment: &environment
   RATELIMITD_HTTP_TOKEN_FILE: /etc/ratelimit/certs/admin.token
+  RATELIMITD_HTTP_TOKENS: '[{ file = "/etc/ratelimit/certs/client.token", role = "client" }]'
   RATELIMIT_CERTS: /etc/ratelimit/certs
 
 x-mounts:
@@ -54,7 +56,7 @@ services:
       - test -f /var/lib/ratelimit/ca.pem || ratelimitctl certs init --dir /var/lib/ratelimit --force
     volumes: ["ca:/var/lib/ratelimit"]
 
-  # Issues the certificates and the admin token, once. If RENEW is set, it issues the certificates
+  # Issues the certificates and the tokens, once. If RENEW is set, it issues the certificates
   # again. Every run copies the revocation list to the nodes.
   certs:
     <<: *container
@@ -63,12 +65,13 @@ services:
       - |
         cd /var/lib/ratelimit
         if ls /etc/ratelimit/ca/crl-*.pem 2>/dev/null; then cp /etc/ratelimit/ca/crl-*.pem .; fi
+        new_token() { od -An -N32 -tx1 /dev/urandom | tr -d ' \n'; }
+        test -s client.token || (umask 077; new_token >client.token)
         if test -s admin.token && ! printenv RENEW >/dev/null; then exit; fi
         ratelimitctl certs node ratelimit --ca /etc/ratelimit/ca --dir . --force \
             --host node-1 --host node-2 --host node-3
         ratelimitctl certs admin operator --ca /etc/ratelimit/ca --dir . --force
-        umask 077
-        test -s admin.token || od -An -N32 -tx1 /dev/urandom | tr -d ' \n' >admin.token
+        test -s admin.token || (umask 077; new_token >admin.token)
     volumes: ["certs:/var/lib/ratelimit", "ca:/etc/ratelimit/ca"]
     depends_on:
       ca: {condition: service_completed_successfully}

@@ -4,12 +4,13 @@
 # That build has no profile-guided optimisation. For production, use tools/build-image, which puts
 # the programs of a release into the same image.
 #
-# By default it runs `ratelimitd start`, a durable single node:
-#   docker run -v ratelimit:/var/lib/ratelimit -p 127.0.0.1:7480:7480 ratelimit
+# By default it runs `ratelimitd start`, a durable single node. Checks need the token that it writes
+# to data/client.token:
+#   docker run -v ratelimit:/var/lib/ratelimit -p 7480:7480 ratelimit
 #
-# Anyone who can reach that port can use up any limit. It is safe to expose only with a token:
-#   docker run -v ratelimit:/var/lib/ratelimit -p 7480:7480 ratelimit \
-#       start --http :7480 --require-token
+# To accept checks without a token, say so, and publish the port only on this machine:
+#   docker run -v ratelimit:/var/lib/ratelimit -p 127.0.0.1:7480:7480 \
+#       -e RATELIMITD_HTTP_ALLOW_ANONYMOUS=true ratelimit start --http :7480
 #
 # Arguments after the image name go to `ratelimitd`. The nodes of a cluster run `serve`, as in
 # config/compose.yaml.
@@ -62,4 +63,4 @@ ENV RATELIMIT_CERTS=/var/lib/ratelimit/data/certs
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["ratelimitd"]
 # A published port does not reach the container's loopback address.
-CMD ["start", "--http", "0.0.0.0:7480"]
+CMD ["start", "--http", "0.0.0.0:7480", "--require-token"]

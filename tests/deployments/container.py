@@ -216,6 +216,7 @@ def single_node_guide():
     run(start)
     wait_until_ready()
     admin_token = run(first_check).splitlines()[-1]
+    assert get(7480, "/v1/check/api?key=alice")[0] == 401
     assert get(7480, "/v1/policies", admin_token)[0] == 200
     refused = other_machine.attempt(remote_check, token="")
     assert "Failed to connect" in refused.stdout, refused.stdout
@@ -251,10 +252,10 @@ def single_node_guide():
 
 def dockerfile_header():
     step("Run the commands at the top of the Dockerfile")
-    build, on_loopback, with_token = header_commands(docker.DOCKERFILE)
+    build, with_token, on_loopback = header_commands(docker.DOCKERFILE)
     assert [f"{build}\n"] == manual_blocks(INSTALLING, "Build the image from a clone")
     run(build, cwd=ROOT)
-    for command, status in [(on_loopback, 200), (with_token, 401)]:
+    for command, status in [(with_token, 401), (on_loopback, 200)]:
         client = start_daemon("docker-run", command.split())
         wait_until_ready()
         assert get(7480, "/v1/check/api?key=alice")[0] == status
@@ -299,8 +300,10 @@ def compose_guide():
     run(up, cwd=ROOT)
     assert "created a cluster of 3 nodes; it tolerates the loss of any one" in run(wait, cwd=ROOT)
     admin_token = run(print_token, cwd=ROOT)
-    quota = Quota(ROOT / "config/limits.toml")
+    token = run(f"{COMPOSE} exec node-1 cat /etc/ratelimit/certs/client.token")
+    quota = Quota(ROOT / "config/limits.toml", token)
     for port in COMPOSE_PORTS:
+        assert get(port, "/v1/check/api?key=bob")[0] == 401
         assert get(port, "/")[0] == 200
         assert get(port, "/v1/policies", admin_token)[0] == 200
         quota.check(port)

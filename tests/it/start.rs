@@ -141,14 +141,13 @@ fn a_first_run_that_dies_among_the_certificates_can_be_repeated() {
 #[ignore = "needs curl (tools/test --all)"]
 fn an_exposed_node_asks_for_a_token_and_then_keeps_requiring_it() {
     let dir = TempDir::new().unwrap();
-    for (arguments, needs_token) in [
-        (&["--http", ":0"][..], false),
-        (&["--http", ":0", "--require-token"], true),
-        (&["--http", ":0"], true),
-    ] {
+    let (mut refused, _) = spawn(dir.path(), &["--http", ":0"]);
+    assert!(refused.log().wait_for("pass --require-token").is_some());
+    assert_eq!(refused.wait(), Some(1));
+
+    for arguments in [&["--http", ":0", "--require-token"][..], &["--http", ":0"]] {
         let started = Started::new(dir.path(), arguments);
-        assert_eq!(started.banner.contains("only with a token"), !needs_token);
-        assert_eq!(started.check("api").status == 401, needs_token);
+        assert_eq!(started.check("api").status, 401);
         started.assert_commands_work();
     }
 }

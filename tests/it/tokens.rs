@@ -83,6 +83,28 @@ fn a_node_stays_closed_until_its_settings_say_that_it_is_open() {
 }
 
 #[test]
+fn a_public_port_is_open_only_while_the_settings_say_so() {
+    let setup = Setup::new();
+    let configure = |settings: &str| {
+        let public = "log.format = 'json'\n[http]\nlisten = ':0'\ntimeout = '1min'";
+        setup.0.write_settings(&format!("{public}\n{settings}\n"));
+    };
+    configure("");
+    let mut refused = setup.0.spawn(([127, 0, 0, 1], 0).into());
+    assert!(refused.log().wait_for("allow_anonymous = true").is_some());
+    assert_eq!(refused.wait(), Some(1));
+
+    configure("allow_anonymous = true");
+    let node = setup.0.start();
+    let port = logged_address(&node, "serving HTTP").port();
+    let check = || http::get(([127, 0, 0, 1], port).into(), "/v1/check/api?key=k", &[]).status;
+    assert_eq!(check(), 200);
+    configure("");
+    assert!(reload(&node));
+    assert_eq!(check(), 401);
+}
+
+#[test]
 fn tokens_that_vanish_from_the_settings_of_a_stopped_node_do_not_open_it() {
     let setup = Setup::new();
     // A client token takes precedence over the setting.

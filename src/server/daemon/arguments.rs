@@ -69,7 +69,7 @@ Examples:
   ratelimitd serve --create --follow-policies --data-dir /var/lib/ratelimit \\
       --http 127.0.0.1:7480
   ratelimitd serve --config /etc/ratelimit/node.toml
-  ratelimitd serve --listen 0.0.0.0:7400 --http 0.0.0.0:7480 \\
+  ratelimitd serve --listen 0.0.0.0:7400 --http 127.0.0.1:7480 \\
       --join limits-1:7400,limits-2:7400,limits-3:7400 \\
       --data-dir /var/lib/ratelimit --certs /etc/ratelimit/certs
 

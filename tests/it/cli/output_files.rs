@@ -60,6 +60,7 @@ fn run(node: &InProcessNode, dir: &Path, line: &str) -> Output {
         ["ratelimitd", rest @ ..] => {
             let mut command = Command::new(ratelimitd());
             command.args(rest);
+            command.env("RATELIMITD_HTTP_ALLOW_ANONYMOUS", "true");
             command
         }
         _ => node.command(&words),
