@@ -21,7 +21,7 @@ use super::controller::{self, ClusterHandle, ClusterView};
 use super::replication::{AckRejection, AckRejectionCounts, Replicator};
 
 /// The status truncates a policy file error to this many characters.
-const MAX_FILE_ERROR_CHARS: usize = 1000;
+const MAX_FILE_ERROR_CHARS: usize = 2000;
 
 /// Knows the node's certificates and tokens, which a layer above this crate loads.
 pub trait CredentialSource: std::fmt::Debug + Send + Sync {
@@ -148,10 +148,15 @@ impl AdminApi {
             AdminRequest::ActivePolicies => {
                 AdminResponse::ActivePolicies(cluster.catalog.current().active_policies())
             }
-            AdminRequest::ApplyPolicies { text, expected } => {
+            AdminRequest::ApplyPolicies {
+                text,
+                expected,
+                force,
+            } => {
+                let expected = expected.as_deref();
                 let change = cluster
                     .catalog
-                    .set_policies(text, expected.as_deref(), actor.name());
+                    .set_policies(text, expected, *force, actor.name());
                 let (active, replaced) = change.await?;
                 AdminResponse::Applied { active, replaced }
             }

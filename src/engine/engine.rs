@@ -383,7 +383,7 @@ impl Engine {
     /// Returns one page of a listing, and a barrier for each replicated slot that it covers.
     /// Returns `None` if the request's slot is not served here. Blocks.
     pub fn list(&self, request: &ListRequest) -> Option<PendingResponse> {
-        match Listing::new(self.states(), &self.keys, self.policies(), request).page() {
+        match Listing::new(self.states(), &self.keys, &self.resolver, request).page() {
             Ok((page, barriers)) => Some(PendingResponse::new(page, barriers)),
             Err(NotExecuted::Rejected(error)) => Some(PendingResponse::failed(error)),
             Err(NotExecuted::Deferred) => None,

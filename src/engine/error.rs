@@ -29,7 +29,8 @@ pub enum EngineError {
     #[error("cannot read or write the data directory")]
     Storage(#[source] Box<dyn Error + Send + Sync>),
     /// The policies use more distinct combinations of windows than a node supports, or have a
-    /// file override for addresses that can never match.
+    /// file override for addresses that can never match. Or they would leave overrides without
+    /// effect, and have to be forced.
     #[error("cannot activate the policies")]
     Policies(#[source] Box<dyn Error + Send + Sync>),
     /// An embedded limiter was given the data directory of a cluster node, whose slots may have

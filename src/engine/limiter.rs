@@ -29,6 +29,7 @@ use crate::engine::Engine;
 use crate::error::EngineError;
 use crate::maintenance::MaintenanceThread;
 use crate::options::{EngineOptions, NodeRole};
+use crate::policy::orphans::OrphanSearch;
 use crate::request::check::OnEvicted;
 use crate::response::{CheckMode, CheckResult, PendingDecision, PendingResponse};
 use crate::table::prefetch_str;
@@ -117,6 +118,8 @@ impl LimiterOptions {
 #[derive(Debug, Clone)]
 pub struct Limiter {
     engine: Arc<Engine>,
+    /// The active policies. The lock is held while they are replaced.
+    policies: Arc<Mutex<PolicySet>>,
     maintenance: Arc<Mutex<MaintenanceThread>>,
     denial_hints: Arc<DenialHints>,
     /// The result of the first call to `close`.
@@ -160,6 +163,7 @@ impl Limiter {
             .map_err(EngineError::Thread)?;
         Ok(Self {
             engine,
+            policies: Arc::new(Mutex::new(options.policies)),
             maintenance: Arc::new(Mutex::new(maintenance)),
             denial_hints: Arc::default(),
             closed: Arc::default(),
@@ -434,10 +438,48 @@ impl Limiter {
 
     /// Replaces the policies. Counts belong to policy names, so they carry over.
     ///
+    /// If a policy or a tier is removed, this blocks while it searches for their overrides.
+    ///
+    /// # Errors
+    /// If the new policies cannot be activated, if overrides or blocks that you have set would stop
+    /// applying, or if `ipv6_prefix` changes. The old policies then stay active.
+    pub fn set_policies(&self, policies: &PolicySet) -> Result<(), EngineError> {
+        let mut active = self.policies.lock();
+        let mut search = OrphanSearch::new(&active, policies);
+        let mut next = search.first_request();
+        while let Some(request) = next {
+            let page = self.engine.list(&request);
+            let page = page.map_or(ResponseBody::Failed(WireError::Unavailable), |page| {
+                page.body
+            });
+            next = search.on_page(request, page).map_err(|error| {
+                let message = format!("cannot list the overrides: {error}; see `force_policies`");
+                EngineError::Policies(message.into())
+            })?;
+        }
+        search.finish().map_err(|orphans| {
+            let message = format!(
+                "{orphans}; move them with `set_override`, delete them with `delete_override`, or \
+                 call `force_policies`"
+            );
+            EngineError::Policies(message.into())
+        })?;
+
+        self.engine.activate_policies(policies)?;
+        active.clone_from(policies);
+        Ok(())
+    }
+
+    /// Like [`Self::set_policies`], even if overrides stop applying, or if a new `ipv6_prefix` gives
+    /// IPv6 clients a fresh budget. The overrides stay stored, and apply again if you undo the change.
+    ///
     /// # Errors
     /// If the new policies cannot be activated. The old ones then stay active.
-    pub fn set_policies(&self, policies: &PolicySet) -> Result<(), EngineError> {
-        self.engine.activate_policies(policies)
+    pub fn force_policies(&self, policies: &PolicySet) -> Result<(), EngineError> {
+        let mut active = self.policies.lock();
+        self.engine.activate_policies(policies)?;
+        active.clone_from(policies);
+        Ok(())
     }
 
     /// Syncs all counts and closes the store. Closing another clone returns the same result.

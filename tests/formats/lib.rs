@@ -113,6 +113,10 @@ pub fn assert_golden(format: &str, case: &str, encoded: &[u8]) {
     vector.assert_matches(encoded);
 }
 
+fn decode_exactly<T: Deserialize<'static>>(bytes: &'static [u8]) -> Option<T> {
+    postcard::from_bytes(bytes).ok()
+}
+
 /// Checks the formats that are serde types in postcard's encoding.
 #[derive(Debug, Default)]
 #[must_use = "call `assert_complete`"]
@@ -124,8 +128,18 @@ pub struct SerdeFormats {
 impl SerdeFormats {
     /// Asserts that each vector of `format` is the encoding of its value as a `T`, and decodes.
     pub fn check<T: Serialize + Deserialize<'static>>(self, format: &str) -> Self {
+        self.check_with::<T>(format, decode_exactly)
+    }
+
+    /// Like [`Self::check`], for a type that its readers `decode` in another way, such as one whose
+    /// last fields may be missing.
+    pub fn check_with<T: Serialize + Deserialize<'static>>(
+        self,
+        format: &str,
+        decode: fn(&'static [u8]) -> Option<T>,
+    ) -> Self {
         for vector in vectors(format) {
-            self.check_vector::<T>(&vector);
+            self.check_vector(&vector, decode);
         }
         self
     }
@@ -133,7 +147,7 @@ impl SerdeFormats {
     /// Like [`Self::check`], and adds `T` to what [`Self::assert_description`] compares.
     pub fn describe<T: Serialize + Deserialize<'static>>(mut self, format: &str) -> Self {
         for vector in vectors(format) {
-            let value = self.check_vector::<T>(&vector);
+            let value: T = self.check_vector(&vector, decode_exactly);
             let shape = self.description.trace(&value).expect(format);
             self.description.define(format, json!({"shape": shape}));
         }
@@ -156,7 +170,11 @@ impl SerdeFormats {
     }
 
     /// Returns the vector's value.
-    fn check_vector<T: Serialize + Deserialize<'static>>(&self, vector: &Vector) -> T {
+    fn check_vector<T: Serialize + Deserialize<'static>>(
+        &self,
+        vector: &Vector,
+        decode: fn(&'static [u8]) -> Option<T>,
+    ) -> T {
         let context = format!("{}, {}", vector.file.display(), vector.meaning);
         let encode = |value: &T| postcard::to_stdvec(value).expect(&context);
 
@@ -166,7 +184,7 @@ impl SerdeFormats {
         let bytes: &[u8] = encode(&stated).leak();
         vector.assert_matches(bytes);
 
-        let decoded = postcard::from_bytes(bytes).expect(&context);
+        let decoded = decode(bytes).expect(&context);
         assert_eq!(
             encode(&decoded),
             bytes,

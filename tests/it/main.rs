@@ -26,6 +26,7 @@ mod idle_connections;
 mod layout;
 mod macos;
 mod mutations;
+mod orphans;
 mod outcomes;
 mod packaging;
 mod permissions;

@@ -280,7 +280,10 @@ async fn a_revoked_node_is_cut_off_while_it_runs_and_can_be_removed() {
 
     let id = format!("{:032x}", first.max(second));
     eventually("the node is removed", || {
-        let (_, printed) = cluster.ctl(kept, &["node", "remove", &id, "--yes"]);
+        let (_, printed) = cluster.ctl(
+            kept,
+            &["node", "remove", &id, "--yes", "--accept-data-loss"],
+        );
         printed.contains("certs revoke FILE --ca DIR")
     });
 }

@@ -18,7 +18,12 @@ use crate::support::{Log, Node, bin_dir, eventually, ratelimitd};
 /// Runs `start` in `dir`, on free ports.
 fn spawn(dir: &Path, arguments: &[&str]) -> (Node, Log) {
     let mut command = Command::new(ratelimitd());
-    command.arg("start").args(arguments).current_dir(dir);
+    command.arg("start").args(arguments);
+    spawn_command(command, dir)
+}
+
+fn spawn_command(mut command: Command, dir: &Path) -> (Node, Log) {
+    command.current_dir(dir);
     command.env("RATELIMITD_LISTEN", "localhost:0");
     command.env("RATELIMITD_HTTP_LISTEN", "localhost:0");
     command.env("RATELIMITD_HTTP_TIMEOUT", "1min");
@@ -118,6 +123,35 @@ fn counts_policies_and_the_token_survive_a_kill() {
     fs::remove_dir_all(dir.join("data/certs")).unwrap();
     let third = Started::new(dir, &[]);
     assert_eq!(third.check("own").json()["remaining"], 98);
+}
+
+#[test]
+#[ignore = "needs user namespaces (tools/test --all)"]
+fn a_disk_that_is_not_mounted_is_not_taken_for_a_first_run() {
+    for data_dir in ["disk", "disk/limiter/data"] {
+        let home = TempDir::new().unwrap();
+        fs::create_dir(home.path().join("disk")).unwrap();
+        // Each mount is a new, empty disk, which lasts as long as its node.
+        let starts = |mount: &str, option: &str| {
+            let script = format!(r#"{mount}; exec "$0" start --data-dir {data_dir} {option}"#);
+            let mut command = Command::new("unshare");
+            command.args(["--map-root-user", "--mount", "sh", "-ec", &script]);
+            command.arg(ratelimitd()).env("HOME", home.path());
+            let (mut node, stdout) = spawn_command(command, home.path());
+            let has_started = stdout.wait_for("Ctrl-C").is_some();
+            if !has_started {
+                assert_eq!(node.wait(), Some(1));
+                assert!(node.log().wait_for_end().contains("pass --create"));
+            }
+            has_started
+        };
+        let mount = "mount -t tmpfs disk disk";
+        assert!(starts(mount, ""));
+        assert!(!starts("true", ""), "{data_dir}");
+        assert_eq!(fs::read_dir(home.path().join("disk")).unwrap().count(), 0);
+        assert!(starts(mount, ""), "the data was deleted on purpose");
+        assert!(starts("true", "--create"));
+    }
 }
 
 #[test]

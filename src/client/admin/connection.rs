@@ -183,13 +183,14 @@ impl Admin {
     /// Nothing has changed after these errors:
     /// - [`WireError::Malformed`](crate::WireError::Malformed), listing every problem, if the text
     ///   is invalid.
-    /// - [`WireError::CommandRefused`](crate::WireError::CommandRefused) if it has no policies.
+    /// - [`WireError::CommandRefused`](crate::WireError::CommandRefused) if it has no policies, if
+    ///   an admin's overrides would stop applying, or if it changes `ipv6_prefix`.
     /// - [`WireError::CatalogUnavailable`](crate::WireError::CatalogUnavailable) during an outage.
     ///
     /// After an error for which [`Error::may_have_counted`] holds, the outcome is unknown: either
     /// all nodes activate the policies, or none does.
     pub async fn apply_policies(&self, text: &str) -> Result<ActivePolicies, Error> {
-        call_admin(self, call::admin::apply_policies(text, None)).await
+        call_admin(self, call::admin::apply_policies(text, None, false)).await
     }
 
     /// Like [`Admin::apply_policies`], but only if `expected` is still the active set, so that a
@@ -204,7 +205,18 @@ impl Admin {
         text: &str,
     ) -> Result<ActivePolicies, Error> {
         let expected = Some(vec![expected.tag()]);
-        call_admin(self, call::admin::apply_policies(text, expected)).await
+        call_admin(self, call::admin::apply_policies(text, expected, false)).await
+    }
+
+    /// Like [`Admin::replace_policies`], even if overrides stop applying, or if a new `ipv6_prefix`
+    /// gives IPv6 clients a fresh budget.
+    pub async fn force_policies(
+        &self,
+        expected: &ActivePolicies,
+        text: &str,
+    ) -> Result<ActivePolicies, Error> {
+        let expected = Some(vec![expected.tag()]);
+        call_admin(self, call::admin::apply_policies(text, expected, true)).await
     }
 
     /// Lists the last 20 versions of the policies that the node knows of, newest first.

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use ratelimit_config::{ConfigError, PolicyFile, render_policies};
-use ratelimit_core::policy::PolicySet;
+use ratelimit_core::policy::{Durability, PolicySet};
 use ratelimit_core::protocol::admin::{ActivePolicies, PolicyTag, PolicyVersion};
 use ratelimit_core::types::{ClusterVersion, NodeId};
 use ratelimit_engine::clock;
@@ -36,8 +36,10 @@ pub(super) const REPLICA_COUNTS: [u8; 2] = [1, 3];
 pub(super) struct ParsedPolicies {
     pub(super) text: Arc<str>,
     pub(super) set: Arc<PolicySet>,
-    /// Of the set's canonical rendering, so comments and formatting do not affect it.
+    /// See [`stable_hash`].
     pub(super) hash: u64,
+    /// Of the set's canonical rendering, so comments and formatting do not affect it.
+    pub(super) exact_hash: u64,
 }
 
 impl ParsedPolicies {
@@ -47,7 +49,8 @@ impl ParsedPolicies {
         Ok(Self {
             text: text.into(),
             // A slot map has the hash 0 until it is given policies.
-            hash: xxh3_64(render_policies(&set).as_bytes()).max(1),
+            hash: stable_hash(&set).max(1),
+            exact_hash: xxh3_64(render_policies(&set).as_bytes()),
             set: Arc::new(set),
         })
     }
@@ -55,6 +58,20 @@ impl ParsedPolicies {
     pub(super) fn from_set(set: &PolicySet) -> Result<Self, ConfigError> {
         Self::parse("the policies", &render_policies(set))
     }
+}
+
+/// Hashes the rendering of `set` in format version 1.
+///
+/// Nodes store and compare these hashes to recognize a policy file, so every release must compute
+/// the same. That format cannot tell `durability = "process"` or `secret_keys = false` from a policy
+/// without those settings.
+fn stable_hash(set: &PolicySet) -> u64 {
+    let mut set = set.clone();
+    for policy in set.policies.values_mut() {
+        policy.durability.get_or_insert(Durability::Process);
+    }
+    let text = render_policies(&set).replace("\nsecret_keys = false\n", "\n");
+    xxh3_64(text.as_bytes())
 }
 
 /// Where a version of the policies comes from.
@@ -93,8 +110,7 @@ impl Author {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct VersionEntry {
     pub(super) version: PolicySetVersion,
-    /// [`ParsedPolicies::hash`] on the node that created the version. Another release may render
-    /// the set differently, and nodes of both releases must still agree.
+    /// [`ParsedPolicies::hash`] on the node that created the version.
     pub(super) hash: u64,
     /// Of the exact text, which is stored in other rows and may have been overwritten.
     text_checksum: u64,

@@ -10,6 +10,7 @@
 //!   the version that the node had.
 //! - An invalid file changes nothing. A file without policies is invalid while policies are active,
 //!   because that is what a half-written or unsynced file looks like.
+//! - A change that would orphan overrides is *held*. It stays pending, and is tried again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use ratelimit_core::protocol::admin::PolicyFileState;
 use ratelimit_core::types::{MonoTime, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::contents::{Author, Catalog, Head, MAX_POLICY_TEXT_BYTES, ParsedPolicies};
+use super::contents::{Author, Catalog, Head, MAX_POLICY_TEXT_BYTES, ParsedPolicies, encode};
 use super::message::PolicyChange;
 use crate::revision::PolicySetVersion;
 
@@ -42,7 +43,7 @@ pub(super) enum FileAction {
     None,
     /// The file has changed, but the node does not follow it.
     IgnoreChange,
-    /// The change is [pending](FileTracker::pending).
+    /// The change is [pending](FileTracker::due_change).
     Apply,
 }
 
@@ -57,24 +58,55 @@ pub(super) struct FileProgress {
     /// A rollback to the file's contents does not move it: the file has yet to receive the change
     /// that was rolled back.
     last_applied: Option<PolicySetVersion>,
+    /// The exact hash of the same contents. It is stored after the other fields, where a release
+    /// that does not know it ignores it, and drops it with its next write.
+    #[serde(skip)]
+    exact_hash: Option<u64>,
 }
 
 impl FileProgress {
     /// The progress of a node that has none stored.
     pub(super) fn first(contents: &FileContents) -> Self {
-        let hash = contents.as_ref().ok().map(|file| file.hash);
-        Self {
-            hash,
-            last_applied: None,
+        let mut progress = Self::default();
+        if let Ok(file) = contents {
+            progress.set_contents(file);
         }
+        progress
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (progress, rest) = postcard::take_from_bytes(bytes).ok()?;
+        Some(Self {
+            exact_hash: postcard::from_bytes(rest).unwrap_or(None),
+            ..progress
+        })
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        encode(&(self, self.exact_hash))
+    }
+
+    const fn set_contents(&mut self, file: &ParsedPolicies) {
+        self.hash = Some(file.hash);
+        self.exact_hash = Some(file.exact_hash);
     }
 }
 
 /// A change of the file that the catalog's owner has yet to answer.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub(super) struct PendingChange {
     pub(super) change: PolicyChange,
-    pub(super) hash: u64,
+    pub(super) policies: ParsedPolicies,
+    hold: Option<Hold>,
+}
+
+/// Why a pending change was not sent, and when to try again.
+#[derive(Debug, Clone)]
+pub(super) struct Hold {
+    pub(super) reason: Arc<str>,
+    /// The change is tried again at once if the active policies no longer have this version.
+    pub(super) version: PolicySetVersion,
+    pub(super) retry_at: MonoTime,
 }
 
 #[derive(Debug)]
@@ -110,21 +142,41 @@ impl FileTracker {
         let Ok(file) = self.usable_contents(active).cloned() else {
             return FileAction::None;
         };
-        let pending_hash = self.pending.as_ref().map(|pending| pending.hash);
+        if self.progress.exact_hash.is_none() {
+            self.progress.exact_hash = Some(self.assumed_exact_hash(&file, active));
+        }
+        let pending = self.pending.as_ref();
+        let pending_hash = pending.map(|pending| pending.policies.exact_hash);
         // While a change is pending, a return to the earlier contents is a change too.
-        let is_unchanged = pending_hash.is_none() && self.progress.hash == Some(file.hash);
+        let is_unchanged = pending_hash.is_none()
+            && self.progress.hash == Some(file.hash)
+            && self.progress.exact_hash == Some(file.exact_hash);
 
         if is_unchanged {
             FileAction::None
-        } else if pending_hash == Some(file.hash) {
+        } else if pending_hash == Some(file.exact_hash) {
             FileAction::Apply
         } else if self.is_following {
             // Send the file even if it equals this node's catalog, which may be out of date.
             self.pending = Some(self.change_to(&file, reason, active));
             FileAction::Apply
         } else {
-            self.progress.hash = Some(file.hash);
+            self.progress.set_contents(&file);
             FileAction::IgnoreChange
+        }
+    }
+
+    /// Stands in for the exact hash that an earlier release has not stored.
+    ///
+    /// That release has spelled out its own defaults in the policies that it took from a file. If
+    /// those are still active, a followed file replaces them, which gives it today's defaults and
+    /// undoes nobody's change. Otherwise the file counts as unchanged.
+    fn assumed_exact_hash(&self, file: &ParsedPolicies, active: &Catalog) -> u64 {
+        let is_from_file = active.head().active.author.file().is_some();
+        if self.is_following && is_from_file && active.policies().hash == file.hash {
+            active.policies().exact_hash
+        } else {
+            file.exact_hash
         }
     }
 
@@ -136,20 +188,39 @@ impl FileTracker {
             expected: (why == LoadReason::Startup).then(|| vec![active.policy_tag()]),
             applied_after: Some(last_applied.unwrap_or(PolicySetVersion::UNFETCHED)),
         };
-        let hash = file.hash;
-        PendingChange { change, hash }
+        PendingChange {
+            change,
+            policies: file.clone(),
+            hold: None,
+        }
     }
 
-    pub(super) const fn pending(&self) -> Option<&PendingChange> {
-        self.pending.as_ref()
+    /// The pending change, unless it is held and not to be tried again yet.
+    pub(super) fn due_change(&self, active: &Catalog, now: MonoTime) -> Option<&PendingChange> {
+        let is_due = |hold: &Hold| now >= hold.retry_at || hold.version != active.version();
+        let pending = self.pending.as_ref()?;
+        pending.hold.as_ref().is_none_or(is_due).then_some(pending)
+    }
+
+    /// Holds the pending change. Returns whether the reason is new.
+    pub(super) fn on_held(&mut self, hold: Hold) -> bool {
+        let is_new = self.hold().is_none_or(|old| old.reason != hold.reason);
+        if let Some(pending) = &mut self.pending {
+            pending.hold = Some(hold);
+        }
+        is_new
+    }
+
+    fn hold(&self) -> Option<&Hold> {
+        self.pending.as_ref()?.hold.as_ref()
     }
 
     /// Records that the owner has answered the pending change with `catalog`. Returns the version
     /// as which the change was applied, now or earlier.
     pub(super) fn on_answered(&mut self, catalog: &Catalog) -> Option<PolicySetVersion> {
-        let PendingChange { change, hash } = self.pending.take()?;
-        self.progress.hash = Some(hash);
-        let version = find_applied(catalog.head(), &change, hash)?;
+        let pending = self.pending.take()?;
+        self.progress.set_contents(&pending.policies);
+        let version = find_applied(catalog.head(), &pending.change, pending.policies.hash)?;
         self.progress.last_applied = Some(version);
         Some(version)
     }
@@ -183,8 +254,10 @@ impl FileTracker {
 
     pub(super) fn state(&self, active: &Catalog) -> PolicyFileState {
         match self.usable_contents(active) {
-            Ok(file) if file.hash == active.policies().hash => PolicyFileState::Same,
-            Ok(_) => PolicyFileState::Differs,
+            Ok(file) if file.exact_hash == active.policies().exact_hash => PolicyFileState::Same,
+            Ok(_) => self.hold().map_or(PolicyFileState::Differs, |hold| {
+                PolicyFileState::Invalid(hold.reason.to_string())
+            }),
             Err(reason) => PolicyFileState::Invalid(reason.to_string()),
         }
     }
@@ -192,8 +265,9 @@ impl FileTracker {
     /// Notes whether a followed file differs from the `active` policies, and returns how long ago a
     /// call first saw that.
     pub(super) fn track_difference(&mut self, active: &Catalog, now: MonoTime) -> Option<Duration> {
-        let differs = self.is_following && self.state(active) == PolicyFileState::Differs;
-        if !differs {
+        let file = self.usable_contents(active);
+        let differs = file.is_ok_and(|file| file.exact_hash != active.policies().exact_hash);
+        if !self.is_following || !differs {
             self.differs_since = None;
             return None;
         }

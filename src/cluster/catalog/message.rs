@@ -33,6 +33,15 @@ pub(super) struct PolicyChange {
     pub(super) applied_after: Option<PolicySetVersion>,
 }
 
+impl PolicyChange {
+    /// Whether the change may replace the policies that have this tag.
+    pub(super) fn may_replace(&self, tag: PolicyTag) -> bool {
+        self.expected
+            .as_ref()
+            .is_none_or(|tags| tags.contains(&tag))
+    }
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Response {
     /// A committed catalog, and what the request did to it.

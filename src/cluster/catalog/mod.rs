@@ -6,7 +6,8 @@
 //!
 //! A change takes these steps:
 //!
-//! 1. The node that receives it passes it to the slot's owner ([`service`]).
+//! 1. The node that receives it makes sure that it leaves no [`orphans`] among the overrides, and
+//!    passes it to the slot's owner ([`service`]).
 //! 2. The owner makes sure that it still owns the slot, and compares the versions ([`owner`]).
 //! 3. It commits the text, and then the head row that refers to it ([`rows`]).
 //! 4. Once a quorum has synced the head, the owner replaces its [`copy`], and responds.
@@ -25,6 +26,7 @@ mod copy;
 mod file;
 mod finalize;
 mod message;
+mod orphans;
 mod owner;
 mod peers;
 mod rows;

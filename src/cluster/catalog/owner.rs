@@ -240,11 +240,7 @@ pub(super) fn evaluate(
     policies: ParsedPolicies,
 ) -> Result<(Catalog, Outcome), WireError> {
     let active_set = &current.policies().set;
-    if change
-        .expected
-        .as_ref()
-        .is_some_and(|tags| !tags.contains(&current.policy_tag()))
-    {
+    if !change.may_replace(current.policy_tag()) {
         return Ok((current.clone(), Outcome::Conflict));
     }
     if find_applied(current.head(), change, policies.hash).is_some() {
@@ -264,7 +260,7 @@ pub(super) fn evaluate(
     Ok((next, Outcome::Changed))
 }
 
-async fn parse(text: &str) -> Result<ParsedPolicies, WireError> {
+pub(super) async fn parse(text: &str) -> Result<ParsedPolicies, WireError> {
     let text = text.to_owned();
     let parsed = spawn_blocking(move || ParsedPolicies::parse("the applied file", &text)).await;
     parsed

@@ -15,10 +15,14 @@ use tokio::time::{sleep, timeout};
 
 use super::contents::{Author, Catalog, ParsedPolicies, encode};
 use super::copy::{self, LocalCopy};
-use super::file::{FileAction, FileContents, FileProgress, FileTracker, LoadReason, check_length};
+use super::file::{
+    FileAction, FileContents, FileProgress, FileTracker, Hold, LoadReason, PendingChange,
+    check_length,
+};
 use super::finalize::collect_promises;
 use super::message::{Obstacle, Outcome, PolicyChange, Promise, Request, RequestError, Response};
-use super::owner::CatalogOwner;
+use super::orphans::OrphanGuard;
+use super::owner::{self, CatalogOwner};
 use super::peers::PeerRevisions;
 use crate::audit::admin_change;
 use crate::options::{ClusterOptions, LoadedPolicyFile};
@@ -38,6 +42,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// as connected, and must not make the change outlast a client's default timeout.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How many concurrent changes one change may lose against, before it reports that it is busy.
+const MAX_RACES: usize = 8;
+
+/// A held change of the file is tried again after this delay, plus [`HOLD_FACTOR`] times as long as
+/// the search has taken. So a million overrides are not listed all the time.
+const HOLD_DELAY: Duration = Duration::from_secs(2);
+const HOLD_FACTOR: u32 = 4;
+
 /// Reads and changes the catalog. Shared by all threads. Every method is cancel safe, but leaves
 /// the outcome of its change unknown if it is cancelled.
 #[derive(Debug)]
@@ -46,6 +58,7 @@ pub struct CatalogService {
     forwarder: Arc<Forwarder>,
     copy: Arc<LocalCopy>,
     owner: CatalogOwner,
+    orphans: OrphanGuard,
     peers: Arc<PeerRevisions>,
     /// Keeps an older result of [`Self::update_staleness`] from overwriting a newer one.
     staleness_lock: Mutex<()>,
@@ -77,7 +90,7 @@ impl CatalogService {
         let copy = Arc::new(copy);
 
         let stored = engine.store().meta(FILE_PROGRESS_KEY)?;
-        let stored = stored.and_then(|bytes| postcard::from_bytes(&bytes).ok());
+        let stored = stored.and_then(|bytes| FileProgress::decode(&bytes));
         let progress = stored.unwrap_or_else(|| FileProgress::first(&contents));
         let active = copy.current();
         let mut tracker = FileTracker::new(engine.info().node, options.follow_policies, progress);
@@ -89,6 +102,7 @@ impl CatalogService {
             engine: Arc::clone(engine),
             forwarder: Arc::clone(forwarder),
             owner: CatalogOwner::new(engine, &copy, &peers),
+            orphans: OrphanGuard::new(engine, forwarder),
             peers,
             staleness_lock: Mutex::new(()),
             copy,
@@ -105,23 +119,34 @@ impl CatalogService {
 
     // An admin's requests.
 
-    /// Makes `text` the next version, if the active one has one of the `expected` tags.
-    /// Returns the resulting policies, and the version before them.
+    /// Makes `text` the next version, if the active one has one of the `expected` tags, and
+    /// if it orphans no override or is forced. Returns the resulting policies, and the version before
+    /// them.
     pub(crate) async fn set_policies(
         &self,
         text: &str,
         expected: Option<&[PolicyTag]>,
+        force: bool,
         admin: &str,
     ) -> Result<(ActivePolicies, u64), WireError> {
         check_length(text).map_err(|reason| WireError::Malformed { reason })?;
-        let request = Request::SetPolicies(PolicyChange {
+        let change = PolicyChange {
             text: text.to_owned(),
             author: Author::admin(admin),
             expected: expected.map(<[_]>::to_vec),
             applied_after: None,
-        });
-        let response = self.ask_owner_with_retries(&request).await?;
-        let (catalog, outcome) = self.adopt(response).await?;
+        };
+        let (catalog, outcome) = if force {
+            let request = Request::SetPolicies(change);
+            let response = self.ask_owner_with_retries(&request).await?;
+            self.adopt(response).await?
+        } else {
+            let policies = owner::parse(text).await?;
+            match with_retries(|| self.submit(&change, &policies)).await? {
+                Submitted::Answered(catalog, outcome) => (catalog, outcome),
+                Submitted::Refused(reason) => return Err(WireError::CommandRefused { reason }),
+            }
+        };
 
         let version = catalog.version();
         let replaced = match outcome {
@@ -131,6 +156,38 @@ impl CatalogService {
         };
         self.wait_for_peers(version).await;
         Ok((catalog.active_policies(), replaced))
+    }
+
+    /// Sends `change`, whose text has these `policies`, to the owner, unless it orphans overrides.
+    ///
+    /// The search goes by this node's copy, which may be out of date. So the change may replace only
+    /// that version. If the owner has another, this node adopts it and starts again.
+    async fn submit(
+        &self,
+        change: &PolicyChange,
+        policies: &ParsedPolicies,
+    ) -> Result<Submitted, RequestError> {
+        let (_, runtime) = self.network.get().ok_or(Obstacle::NoQuorum)?;
+        for _ in 0..MAX_RACES {
+            let base = self.current();
+            if let Ok((_, Outcome::Changed)) = owner::evaluate(&base, change, policies.clone()) {
+                let old = &base.policies().set;
+                if let Err(reason) = self.orphans.check(old, &policies.set, runtime).await {
+                    return Ok(Submitted::Refused(reason));
+                }
+            }
+
+            let base_tag = Some(base.policy_tag()).filter(|&tag| change.may_replace(tag));
+            let request = Request::SetPolicies(PolicyChange {
+                expected: Some(Vec::from_iter(base_tag)),
+                ..change.clone()
+            });
+            let (catalog, outcome) = self.adopt(self.ask_owner(&request).await?).await?;
+            if outcome != Outcome::Conflict || !change.may_replace(catalog.policy_tag()) {
+                return Ok(Submitted::Answered(catalog, outcome));
+            }
+        }
+        Err(Obstacle::Busy.into())
     }
 
     /// Gives the other nodes time to activate `version`. One that takes longer knows that it is
@@ -205,35 +262,59 @@ impl CatalogService {
 
     /// Sends the file's pending change to the owner, if it has one, and stores the progress.
     async fn apply_file(&self, stored: &mut Option<FileProgress>) -> Result<(), RequestError> {
-        let pending = self.file.lock().pending().cloned();
+        let active = self.current();
+        let pending = self
+            .file
+            .lock()
+            .due_change(&active, clock::mono_now())
+            .cloned();
         if let Some(pending) = pending {
-            self.send_file_change(pending.change).await?;
+            self.send_file_change(&pending).await?;
         }
 
         let progress = self.file.lock().advance(&self.current());
         if *stored != Some(progress) {
-            let written = self.engine.put_meta(FILE_PROGRESS_KEY, &encode(&progress));
+            let written = self.engine.put_meta(FILE_PROGRESS_KEY, &progress.encode());
             written.map_err(|_| WireError::StorageFailed)?;
             *stored = Some(progress);
         }
         Ok(())
     }
 
-    async fn send_file_change(&self, change: PolicyChange) -> Result<(), RequestError> {
+    async fn send_file_change(&self, pending: &PendingChange) -> Result<(), RequestError> {
         if !self.peers.is_empty()
-            && let Err(reason) = check_length(&change.text)
+            && let Err(reason) = check_length(&pending.change.text)
         {
             self.file.lock().on_refused(&reason);
             log_loaded_file(FileAction::None, &self.file_state());
             return Ok(());
         }
 
-        let response = self.ask_owner(&Request::SetPolicies(change)).await;
-        if matches!(response, Err(RequestError::Failed(WireError::ResponseLost))) {
+        let version = self.current().version();
+        let started_at = clock::mono_now();
+        let submitted = self.submit(&pending.change, &pending.policies).await;
+        if matches!(
+            submitted,
+            Err(RequestError::Failed(WireError::ResponseLost))
+        ) {
             // If the file has been applied, the next attempt finds no change to record.
             admin_change::record_policy_file_in_doubt();
         }
-        let (catalog, outcome) = self.adopt(response?).await?;
+        let (catalog, outcome) = match submitted? {
+            Submitted::Answered(catalog, outcome) => (catalog, outcome),
+            Submitted::Refused(reason) => {
+                let now = clock::mono_now();
+                let hold = Hold {
+                    reason: reason.as_str().into(),
+                    version,
+                    retry_at: now.plus(HOLD_DELAY + now.since(started_at) * HOLD_FACTOR),
+                };
+                if self.file.lock().on_held(hold) {
+                    log_held_file(&reason);
+                }
+                return Ok(());
+            }
+        };
         let applied_as = self.file.lock().on_answered(&catalog);
         if outcome == Outcome::Changed {
             log_applied_file(&catalog);
@@ -402,18 +483,7 @@ impl CatalogService {
     }
 
     async fn ask_owner_with_retries(&self, request: &Request) -> Result<Response, WireError> {
-        let deadline = clock::mono_now().plus(RETRY_PERIOD);
-        loop {
-            match self.ask_owner(request).await {
-                Ok(response) => return Ok(response),
-                Err(RequestError::Failed(error)) => return Err(error),
-                Err(RequestError::Blocked(obstacle)) if clock::mono_now() >= deadline => {
-                    let reason = obstacle.to_string();
-                    return Err(WireError::CatalogUnavailable { reason });
-                }
-                Err(RequestError::Blocked(_)) => sleep(RETRY_DELAY).await,
-            }
-        }
+        with_retries(|| self.ask_owner(request)).await
     }
 
     async fn ask_owner(&self, request: &Request) -> Result<Response, RequestError> {
@@ -430,6 +500,34 @@ impl CatalogService {
         let (client, runtime) = self.network.get().ok_or(Obstacle::OwnerUnreachable(peer))?;
         let exchange = runtime.spawn(exchange(client.clone(), peer, encode(request)));
         exchange.await.map_err(|_| WireError::ResponseLost)?
+    }
+}
+
+/// What has become of a change of the policies that was not forced.
+#[derive(Debug)]
+enum Submitted {
+    /// The owner has answered with this catalog.
+    Answered(Arc<Catalog>, Outcome),
+    /// It was not sent, because it may orphan overrides. This is the message for the admin.
+    Refused(String),
+}
+
+/// Repeats an `attempt` that has had no effect, for the [`RETRY_PERIOD`].
+async fn with_retries<T, F>(attempt: impl Fn() -> F) -> Result<T, WireError>
+where
+    F: Future<Output = Result<T, RequestError>>,
+{
+    let deadline = clock::mono_now().plus(RETRY_PERIOD);
+    loop {
+        match attempt().await {
+            Ok(response) => return Ok(response),
+            Err(RequestError::Failed(error)) => return Err(error),
+            Err(RequestError::Blocked(obstacle)) if clock::mono_now() >= deadline => {
+                let reason = obstacle.to_string();
+                return Err(WireError::CatalogUnavailable { reason });
+            }
+            Err(RequestError::Blocked(_)) => sleep(RETRY_DELAY).await,
+        }
     }
 }
 
@@ -461,6 +559,7 @@ fn log_loaded_file(action: FileAction, state: &PolicyFileState) {
     match (state, action) {
         (PolicyFileState::Same | PolicyFileState::Unknown, _)
         | (PolicyFileState::Differs, FileAction::Apply) => {}
+        (PolicyFileState::Invalid(reason), FileAction::Apply) => log_held_file(reason),
         (PolicyFileState::Differs, FileAction::None) => tracing::info!(
             "the policy file differs from the active policies, which stay because the file has \
              not changed"
@@ -475,6 +574,13 @@ fn log_loaded_file(action: FileAction, state: &PolicyFileState) {
             "the policy file is invalid; the stored policies stay active until it is fixed"
         ),
     }
+}
+
+fn log_held_file(reason: &str) {
+    tracing::error!(
+        %reason,
+        "the policy file was refused; the stored policies stay active, and this node keeps trying"
+    );
 }
 
 /// Says why the owner has not applied a change of this node's file.

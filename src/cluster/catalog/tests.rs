@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use ratelimit_core::protocol::admin::PolicyFileState;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::snapshot::MAX_SNAPSHOT_FRAME_BYTES;
-use ratelimit_core::types::{ClusterVersion, NodeId};
+use ratelimit_core::types::{ClusterVersion, MonoTime, NodeId};
 use ratelimit_engine::table::system_rows::MAX_SYSTEM_VALUE_BYTES;
 use ratelimit_golden::SerdeFormats;
 
@@ -97,7 +97,9 @@ impl TestCluster {
 
     /// Delivers the node's pending change, but not the response.
     fn send(&mut self, index: usize) {
-        if let Some(PendingChange { change, .. }) = self.nodes[index].tracker.pending() {
+        let node = &self.nodes[index];
+        let pending = node.tracker.due_change(&node.copy, MonoTime::default());
+        if let Some(PendingChange { change, .. }) = pending {
             (self.catalog, _) = evaluate(&self.catalog, change, parse(&change.text)).unwrap();
         }
     }
@@ -141,6 +143,48 @@ fn the_hash_ignores_formatting() {
         "policy.api.limit = \"60/min\"\n[[envoy]]\ndomain = \"edge\"",
     ] {
         assert_ne!(parse(other).hash, plain, "{other}");
+    }
+}
+
+const UNNAMED: &str = "policy.api.limit = \"1/min\"";
+const NAMED: &str = "policy.api = { limit = \"1/min\", durability = \"process\" }";
+
+#[test]
+fn the_hash_is_that_of_format_version_1() {
+    let not_secret = "policy.api = { limit = \"1/min\", secret_keys = false }";
+    for text in [UNNAMED, NAMED, not_secret] {
+        assert_eq!(parse(text).hash, 0x6943_7d96_21a3_22e2, "{text}");
+    }
+}
+
+#[test]
+fn naming_a_durability_and_removing_it_are_changes() {
+    let mut cluster = TestCluster::new(1, true);
+    for text in [NAMED, UNNAMED] {
+        cluster.apply(2);
+        cluster.start(0, Ok(parse(text)));
+        assert_eq!(&*cluster.catalog.policies().text, text);
+    }
+}
+
+#[test]
+fn an_upgrade_applies_an_unchanged_file_only_over_its_own_policies() {
+    for (has_admins_change, expected) in [(false, UNNAMED), (true, "policy.api.limit = \"2/min\"")]
+    {
+        // Format version 1 has `process` for a file without a durability, and stores no exact hash.
+        let mut cluster = TestCluster::new(1, true);
+        cluster.start(0, Ok(parse(NAMED)));
+        if has_admins_change {
+            cluster.apply(2);
+        }
+        let stored = cluster.nodes[0].stored.unwrap();
+        assert_eq!(FileProgress::decode(&stored.encode()), Some(stored));
+        assert!(stored.encode().starts_with(&encode(&stored)));
+        cluster.nodes[0].stored = FileProgress::decode(&encode(&stored));
+
+        cluster.start(0, Ok(parse(UNNAMED)));
+        assert_eq!(&*cluster.catalog.policies().text, expected);
+        assert_eq!(cluster.start(0, Ok(parse(UNNAMED))), FileAction::None);
     }
 }
 

@@ -202,12 +202,12 @@ impl fmt::Display for NextStep {
                 "If an intact, current data directory still exists, start its node with it.\n\
                  Otherwise run {}: slots without a quorum then restart from the copy that is \
                  left, if any, with their keys quarantined.",
-                removals(nodes)
+                removals(nodes, ACCEPT_LOSS)
             ),
             Self::RepeatRemoval { nodes } => write!(
                 f,
                 "If this lasts more than a few seconds, repeat {}.",
-                removals(nodes)
+                removals(nodes, "")
             ),
             Self::KeepOneReplica {
                 keep, stop, remove, ..
@@ -405,7 +405,7 @@ fn start_nodes(nodes: &[NodeRef], may_be_cut_off: bool, is_replicated: bool) -> 
         [_] => (
             "Start the node if it is stopped",
             "If it is running, let UDP to and from its address through the firewall.",
-            format!("If its disk is lost, run {}.", removals(nodes)),
+            format!("If its disk is lost, run {}.", removals(nodes, "")),
         ),
         _ => (
             "Start the nodes if they are stopped",
@@ -439,7 +439,7 @@ fn start_nodes(nodes: &[NodeRef], may_be_cut_off: bool, is_replicated: bool) -> 
 
 fn keep_one_replica(keep: &NodeRef, stop: &[NodeRef], remove: &[NodeRef]) -> String {
     let keep = &keep.address;
-    let removals = removals(remove);
+    let removals = removals(remove, ACCEPT_LOSS);
     let steps = if stop.is_empty() {
         format!("run {removals}")
     } else {
@@ -455,8 +455,11 @@ fn keep_one_replica(keep: &NodeRef, stop: &[NodeRef], remove: &[NodeRef]) -> Str
     )
 }
 
+/// The option of `node remove` for advice that says what is lost.
+const ACCEPT_LOSS: &str = " --accept-data-loss";
+
 /// The commands that remove `nodes`. None is left out, because slots recover only after the last.
-fn removals(nodes: &[NodeRef]) -> String {
-    let command = |node: &NodeRef| format!("`ratelimitctl node remove {}`", node.node);
+fn removals(nodes: &[NodeRef], options: &str) -> String {
+    let command = |node: &NodeRef| format!("`ratelimitctl node remove {}{options}`", node.node);
     join(nodes.iter().map(command), " and ")
 }

@@ -694,7 +694,12 @@ fn node_warnings(cluster: &ClusterSnapshot<'_>, node: &NodeSummary<'_>) -> Vec<F
     // The error quotes the file, which may contain keys.
     if matches!(status.policy_file, PolicyFileState::Invalid(_)) {
         let next_step = NextStep::CorrectPolicyFile { node: node.into() };
-        warn(format!("the policy file of {name} is invalid"), next_step);
+        let cause = if status.is_policy_file_refused() {
+            format!("the policy file of {name} was refused, because overrides could stop applying")
+        } else {
+            format!("the policy file of {name} is invalid")
+        };
+        warn(cause, next_step);
     }
     faults
 }
@@ -936,8 +941,8 @@ mod tests {
             "100 % of keys are unavailable, because 10.0.0.2:7400, 10.0.0.3:7400 are damaged, \
              waiting."
         );
-        let commands =
-            "`ratelimitctl node remove 00000002` and `ratelimitctl node remove 00000003`";
+        let commands = "`ratelimitctl node remove 00000002 --accept-data-loss` and \
+             `ratelimitctl node remove 00000003 --accept-data-loss`";
         assert!(both_damaged.action.unwrap().contains(commands));
 
         let one_is_down = health(replicated(3), |n| {

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use ratelimit_client::admin::LimitInspection;
 use ratelimit_core::policy::{KeyOverride, LimitKind, OverridePatch};
-use ratelimit_core::protocol::client::Namespace;
 use ratelimit_server::json::{OverrideBody, OverrideChangeBody};
 use serde::Serialize;
 
@@ -143,12 +142,20 @@ impl UnblockArgs {
                 call.literal(self.target.is_literal()).await
             })
             .await?;
-        let is_inline = Namespace::split(policy).is_some();
-        let (blocked_by_file, limits) = if is_inline {
-            (false, Vec::new())
-        } else {
+        // An inline policy has no limits to inspect, and neither has one that was removed.
+        let policies = connector
+            .with_admin(async |admin| admin.policies().await)
+            .await?;
+        let (blocked_by_file, limits) = if policies.iter().any(|it| it.name == policy) {
             let state = inspect_key(connector, policy, key).await?;
-            (state.blocked, state.limits)
+            // After a change of `ipv6_prefix`, this can be a wider network with a block of its own.
+            let has_own_block = state
+                .overrides
+                .iter()
+                .any(|it| it.is_block() && !it.automatic);
+            (state.blocked && !has_own_block, state.limits)
+        } else {
+            (false, Vec::new())
         };
         let exhausted = limits.into_iter().filter(is_exhausted);
         let removal = self.target.removal(block.is_some());

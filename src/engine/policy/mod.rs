@@ -1,8 +1,10 @@
 //! Finds the policy of a request.
 //!
 //! The [`resolver`] hashes the key, and looks the policy up in the [`registry`] of configured
-//! policies or among the [`inline`] ones.
+//! policies or among the [`inline`] ones. [`orphans`] finds the overrides that new policies would
+//! leave without effect.
 
 pub(crate) mod inline;
+pub(crate) mod orphans;
 pub(crate) mod registry;
 pub(crate) mod resolver;

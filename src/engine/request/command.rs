@@ -525,7 +525,7 @@ impl CommandHandler<'_> {
             policies.new_inline(name, Policy::new(Limits::UNLIMITED))
         });
 
-        let query = self.resolver.command_query(&policy, target)?;
+        let query = self.resolver.query_ignoring_limits(&policy, target)?;
         let change = LayerChange::Lift(layer);
         let (lifted, barrier) = self.keys.change_override(query, change, on_evicted)?;
         // With neither a policy nor an override, the policy's name is probably misspelt.

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::{OverrideEntry, OverrideLayer};
 use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, ResponseBody, WireUsage};
 use ratelimit_core::protocol::error::WireError;
@@ -17,6 +18,7 @@ use ratelimit_core::types::{Slot, StateId, policy_tag};
 
 use crate::error::lost_overrides_hint;
 use crate::policy::registry::{PolicyRegistry, PolicySnapshot};
+use crate::policy::resolver::Resolver;
 use crate::request::key_access::{KeyAccess, NotExecuted};
 use crate::response::CommitBarrier;
 use crate::state::state_store::StateStore;
@@ -37,6 +39,7 @@ pub(crate) struct Listing<'a> {
     keys: &'a KeyAccess,
     registry: &'a PolicyRegistry,
     policies: Arc<PolicySnapshot>,
+    ipv6_prefix: Ipv6Prefix,
     request: &'a ListRequest,
     query: IndexQuery,
 }
@@ -71,9 +74,10 @@ impl<'a> Listing<'a> {
     pub(crate) fn new(
         states: &'a StateStore,
         keys: &'a KeyAccess,
-        registry: &'a PolicyRegistry,
+        resolver: &'a Resolver,
         request: &'a ListRequest,
     ) -> Self {
+        let registry = resolver.policies();
         let (policy, properties) = match &request.filter {
             ListFilter::Overrides(OverrideFilter { policy, layer }) => {
                 let layers = OverrideLayer::ALL.into_iter();
@@ -97,6 +101,7 @@ impl<'a> Listing<'a> {
             keys,
             registry,
             policies: Arc::clone(&registry.current()),
+            ipv6_prefix: resolver.ipv6_prefix(),
             request,
             query,
         }
@@ -234,6 +239,7 @@ impl<'a> Listing<'a> {
             ListFilter::Overrides(filter) => {
                 for mut entry in self.overrides_of(key) {
                     if selects_override(filter, &entry) {
+                        self.spell_out_former_network(&mut entry.key);
                         self.registry.conceal(&entry.policy, &mut entry.key);
                         page.push(ListEntry::Override(entry));
                     }
@@ -274,6 +280,14 @@ impl<'a> Listing<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Appends `/128` to an address that was a key of its own under an earlier `ipv6_prefix`. The
+    /// bare address now stands for a wider network, whose override it would delete.
+    fn spell_out_former_network(&self, key: &mut String) {
+        if !key.contains('/') && self.ipv6_prefix.group(key) != *key {
+            key.push_str("/128");
+        }
     }
 
     /// The key's overrides that are in force, from the top layer down.

@@ -86,10 +86,12 @@ async fn the_length_of_the_prefix_follows_the_policies() {
     let limiter = limiter(&with_prefix(56));
     let keys = ["2001:db8:0:1::1", "2001:db8:0:2::1", "2001:db8:0:2::2"];
     assert_eq!(allowed(&limiter, keys).await, [true, true, false]);
-    limiter.set_policies(&parse(&with_prefix(128))).unwrap();
+    assert!(limiter.set_policies(&parse(&with_prefix(128))).is_err());
+    assert_eq!(allowed(&limiter, keys).await, [false; 3]);
+    limiter.force_policies(&parse(&with_prefix(128))).unwrap();
     assert_eq!(allowed(&limiter, keys).await, [true; 3]);
     assert_eq!(allowed(&limiter, keys).await, [true; 3]);
-    limiter.set_policies(&parse(&with_prefix(56))).unwrap();
+    limiter.force_policies(&parse(&with_prefix(56))).unwrap();
     assert_eq!(allowed(&limiter, keys).await, [false; 3]);
 }
 

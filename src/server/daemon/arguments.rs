@@ -57,9 +57,9 @@ The first run creates the data directory, with certificates, an admin token and 
 Later runs continue with the same counts. When the node is ready, the command prints the address \
 of the console and some commands to try.
 
-Whenever the data directory is missing, `start` creates a new one without any counts. That also \
-happens if you run it in another working directory, or while its disk is not mounted. If you would \
-rather get an error in those cases, use `ratelimitd serve`.
+If the data directory is missing, as in another working directory, `start` creates a new one \
+without any counts. It refuses to do so while the disk of an earlier run is not mounted. To notice \
+that, it lists its disks in ~/.local/state/ratelimit/mount-points.
 
 Apart from its defaults, `start` has the same settings, environment variables and signals as \
 `serve`. See `ratelimitd serve --help`.";
@@ -163,12 +163,13 @@ fn describe_for_start(option: Arg) -> Arg {
         "policies" => "File that defines the policies [default: limits.toml in the data directory]",
         "http" => "Address for HTTP, gRPC, the console and the metrics [default: 127.0.0.1:7480]",
         "advertise" => "The host:port at which QUIC clients reach this node [default: --listen]",
-        "create" | "join" | "follow_policies" | "weight" | "replicas" | "zone" => {
+        "create" => "Create a new node even if the disk of an earlier run is not mounted",
+        "join" | "follow_policies" | "weight" | "replicas" | "zone" => {
             return option.hide(true);
         }
         _ => return option,
     };
-    option.help(help)
+    option.help(help).long_help(None)
 }
 
 /// Options of `demo`.

@@ -10,6 +10,7 @@ mod dev_resets;
 mod files;
 mod first_steps;
 mod memory;
+mod mount_points;
 pub(crate) mod panic_hook;
 mod permissions;
 mod serve;

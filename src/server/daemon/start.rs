@@ -21,7 +21,7 @@ use crate::daemon::first_steps::{
 use crate::daemon::permissions::{Need, explain};
 use crate::daemon::serve::{InternalOptions, TokenSource};
 use crate::daemon::signals::{SignalListener, Step};
-use crate::daemon::{certificates, serve};
+use crate::daemon::{certificates, mount_points, serve};
 use crate::node::Node;
 
 /// The tokens in the data directory. Each is used if the settings have none of its role.
@@ -65,11 +65,17 @@ pub(crate) fn run(
 
 /// Loads the settings, and creates the files that they need. `create` is set on the first run.
 fn set_up(flags: NodeFlags, require_token: bool) -> anyhow::Result<Validated<NodeConfig>> {
+    let may_create_anywhere = flags.create;
     let mut settings = NodeSources::with_environment(flags).load_for_start(require_token)?;
 
     let is_first_run = is_new(&settings.value.data_dir);
+    if is_first_run && !may_create_anywhere {
+        mount_points::check_mounted(&settings.value.data_dir)?;
+    }
     create_files(&settings.value, is_first_run)
         .map_err(|error| explain(error, &Need::of_node(&settings.value)))?;
+    // A user without a writable home directory, as in a container, can still run a node.
+    mount_points::record(&settings.value.data_dir).ok();
     settings.value.create = is_first_run;
     Ok(settings)
 }

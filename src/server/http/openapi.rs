@@ -290,7 +290,7 @@ fn query_parameter(param: Param, description: &str) -> Value {
     let schema = match param {
         Param::Key => json!({"type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES}),
         Param::KeyHash => json!({"type": "string", "pattern": "^hash:[0-9a-f]{32}-[0-9a-f]{8}$"}),
-        Param::Literal => json!({"type": "boolean"}),
+        Param::Literal | Param::Force => json!({"type": "boolean"}),
         Param::Cost => json!({
             "type": "integer",
             "format": "int64",
@@ -360,6 +360,7 @@ const fn param_description(param: Param) -> &'static str {
         Param::DeletedLayer => "The layer whose override to delete.",
         Param::InSync => "Also require all of the node's replicas to be in sync.",
         Param::Canonical => "Remove comments and standardize the text, for comparing versions.",
+        Param::Force => "Apply the file even if overrides stop applying, or ipv6_prefix changes.",
         Param::UsagePolicy => "The policy whose keys to list. It must have store_keys.",
         Param::MinShare => "List only keys that have used at least this fraction of a limit.",
         Param::Type => {

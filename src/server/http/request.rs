@@ -108,6 +108,7 @@ pub(super) enum Param {
     WaitedMs,
     InSync,
     Canonical,
+    Force,
     Layer,
     /// Like `Layer`, but required.
     #[strum(to_string = "layer")]
@@ -140,6 +141,7 @@ pub(super) struct QueryParams<'a> {
     pub(super) waited_ms: Option<u64>,
     pub(super) in_sync: bool,
     pub(super) canonical: bool,
+    pub(super) force: Option<bool>,
     pub(super) layer: Option<OverrideLayer>,
     pub(super) cursor: Option<Cow<'a, str>>,
     pub(super) policy: Option<Cow<'a, str>>,
@@ -164,6 +166,7 @@ impl<'a> QueryParams<'a> {
                 Param::Key => params.key.replace(value).is_some(),
                 Param::KeyHash => params.key_hash.replace(value).is_some(),
                 Param::Literal => params.literal.replace(parse_bool(&name, &value)?).is_some(),
+                Param::Force => params.force.replace(parse_bool(&name, &value)?).is_some(),
                 Param::Cost => params.cost.replace(parse_u64(&name, &value)?).is_some(),
                 Param::Limit => {
                     params.limit.get_or_insert_default().push(value);

@@ -22,6 +22,7 @@ use ratelimit_engine::{
 };
 
 use super::certificates::Certificates;
+use super::former_network;
 use crate::dispatch::backend::{Backend, Guarded, MetricsSource, NodeMetrics};
 
 /// The production [`Backend`]. Its parts are [`Guarded`], so that no method can call them outside a
@@ -94,7 +95,16 @@ impl Backend for NodeBackend {
     }
 
     fn command(&self, body: &RequestBody<'_>, timeout: Duration, hop: Hop) -> CommandResponse {
-        match self.router.enter(|it| it.command(body, timeout, hop)) {
+        let start = |engine: &Engine, router: &RequestRouter| match former_network::start_deletion(
+            engine, router, body, timeout, hop,
+        ) {
+            Some(task) => CommandResponse::Deferred(task),
+            None => router.command(body, timeout, hop),
+        };
+        match self
+            .engine
+            .enter(|engine| self.router.enter(|router| start(engine, router)))
+        {
             ready @ CommandResponse::Ready(..) => ready,
             CommandResponse::Deferred(task) => CommandResponse::Deferred(critical_future(task)),
             CommandResponse::LongPoll(task) => CommandResponse::LongPoll(critical_future(task)),

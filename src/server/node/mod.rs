@@ -18,6 +18,7 @@ mod credentials;
 mod digest;
 mod fallback_worker;
 mod first_start;
+mod former_network;
 mod http;
 mod isolation;
 mod listener;

@@ -231,7 +231,7 @@ fn operations() -> Vec<(Right, Vec<Call>)> {
         (Listing, vec![Quic(overrides(None)), Http("GET /v1/overrides", "")]),
         (Listing, vec![QuicAdmin(AdminRequest::ActivePolicies), Http("GET /v1/policies", "")]),
         (Listing, vec![QuicAdmin(AdminRequest::PolicyHistory), Http("GET /v1/policies/history", "")]),
-        (ClusterAdmin, vec![QuicAdmin(AdminRequest::ApplyPolicies { text: POLICIES, expected: None }), Http("PUT /v1/policies", POLICIES)]),
+        (ClusterAdmin, vec![QuicAdmin(AdminRequest::ApplyPolicies { text: POLICIES, expected: None, force: false }), Http("PUT /v1/policies", POLICIES)]),
         (Listing, vec![QuicAdmin(AdminRequest::PolicyText(1)), Http("GET /v1/policies/history/1", "")]),
         (Listing, vec![QuicAdmin(AdminRequest::HotKeys { policy: None }), Http("GET /v1/hot-keys", "")]),
         (Viewer, vec![

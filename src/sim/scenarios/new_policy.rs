@@ -22,10 +22,12 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Each round lowers the limit of `api`, gives it another tier, and has another new policy.
 fn policies(round: u64) -> String {
     let limit = api_limit(round);
-    format!(
-        "policy.api = {{ limit = \"{limit}/min\", tier = {{ tier-{round} = \"5/min\" }} }}\n\
-         policy.new-{round}.limit = \"1000/min\"\n"
-    )
+    let mut lines = vec![format!("policy.api.limit = \"{limit}/min\"\n")];
+    for added in 0..=round {
+        lines.push(format!("policy.api.tier.tier-{added} = \"5/min\"\n"));
+        lines.push(format!("policy.new-{added}.limit = \"1000/min\"\n"));
+    }
+    lines.concat()
 }
 
 const fn api_limit(round: u64) -> u64 {

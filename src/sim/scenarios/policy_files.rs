@@ -26,17 +26,17 @@ const RANDOM_VERSIONS: usize = 14;
 /// Nodes repeat what is left to do every second.
 const QUIET_PERIOD: Millis = 1200;
 
-/// Stands for a policy set, which has one policy that is named after it.
+/// Stands for a policy set, which has one policy with a limit of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Set(u32);
 
 impl Set {
-    fn policy(self) -> String {
-        format!("set-{:04}", self.0)
+    fn limit(self) -> String {
+        format!("\"{}/s\"", self.0 + 1)
     }
 
     fn text(self) -> String {
-        format!("[policy.{}]\nlimit = \"1/s\"\n", self.policy())
+        format!("[policy.api]\nlimit = {}\n", self.limit())
     }
 }
 
@@ -231,7 +231,7 @@ impl Deployment {
         let machines = self.world.machines().into_iter();
         for copy in machines.filter_map(|id| catalog(&self.world, id)) {
             let active = copy.active_policies();
-            if active.version != expected || !active.text.contains(&set.policy()) {
+            if active.version != expected || !active.text.contains(&set.limit()) {
                 let details = format!("after {event}, {active:?} has replaced {set:?}");
                 violation("C4: no change is undone unasked", details);
             }

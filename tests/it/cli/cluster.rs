@@ -27,6 +27,7 @@ fn invalid_arguments_are_rejected_before_connecting() {
             &["cluster", "end-quarantine", "1"],
             "integer followed by a unit",
         ),
+        (&["cluster", "end-quarantine", "1h"], "pass --yes"),
         (
             &["policy", "diff", "no-such-file"],
             "cannot read no-such-file",

@@ -1,15 +1,15 @@
-//! A node that was removed and comes back.
+//! Removals that would lose data, and a node that was removed and comes back.
 
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use distributed_rate_limiter::admin::NodeCommand;
-use distributed_rate_limiter::{Routing, Source};
+use distributed_rate_limiter::{KeyOverride, Routing, Source};
 use futures_util::future::join_all;
 
 use super::policies;
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, eventually, until_available};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
@@ -92,6 +92,55 @@ async fn a_removed_node_stops_granting_once_it_learns_of_the_removal() {
     let new = cluster.admin(2).await.ring().await.unwrap().node;
     assert_ne!(new, gone, "the node must have a new ID");
     cluster.wait_balanced().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn a_removal_that_can_lose_blocks_has_to_be_forced() {
+    // Two nodes keep one copy of each slot, although three are wanted.
+    for (nodes, replicas, is_refused) in [(2, 3, true), (3, 1, true), (3, 3, false)] {
+        let mut cluster = Cluster::start_replicated(nodes, replicas, &policies()).await;
+        if !is_refused {
+            cluster.wait_in_sync().await;
+        }
+        let client = cluster.client_as_admin().await;
+        let keys: Vec<_> = (0..24).map(|n| format!("key-{n}")).collect();
+        for key in &keys {
+            until_available(async || {
+                client
+                    .set_override("long", key, KeyOverride::blocked())
+                    .await
+            })
+            .await;
+        }
+        drop(client);
+
+        let address = cluster.address(1).to_string();
+        let remove = ["node", "remove", &address, "--yes"];
+        cluster.kill(1);
+        let mut result = (None, String::new());
+        eventually("the node is known to be down", || {
+            result = cluster.ctl(0, &remove);
+            result.0 == Some(0) || result.1.contains("--accept-data-loss")
+        });
+        assert_eq!(result.0 != Some(0), is_refused, "{}", result.1);
+        if is_refused {
+            cluster.restart(1);
+        }
+
+        let client = cluster.client_as_admin().await;
+        for key in &keys {
+            let block = until_available(async || client.get_override("long", key).await).await;
+            assert_eq!(block, Some(KeyOverride::blocked()), "{key}");
+        }
+        if is_refused {
+            cluster.kill(1);
+            let forced = [&remove[..], &["--accept-data-loss"]].concat();
+            eventually("the node is removed", || {
+                cluster.ctl(0, &forced).0 == Some(0)
+            });
+        }
+    }
 }
 
 /// Deletes everything in a data directory except `certs`, as the manual says to.

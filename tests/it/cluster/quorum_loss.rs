@@ -102,7 +102,13 @@ async fn the_last_copy_keeps_its_overrides_and_usage_and_serves_once_the_operato
     cluster.wipe(0);
     cluster.wipe(1);
     for node in lost {
-        let remove = ["node", "remove", &format!("{node:032x}"), "--yes"];
+        let remove = [
+            "node",
+            "remove",
+            &format!("{node:032x}"),
+            "--yes",
+            "--accept-data-loss",
+        ];
         eventually("the lost node is removed", || {
             cluster.ctl(2, &remove).0 == Some(0)
         });
@@ -186,7 +192,13 @@ async fn a_cluster_rebuilt_from_a_stopped_node_keeps_its_blocks_and_reports_the_
     cluster.wipe(2);
     cluster.restart(0);
     for node in lost {
-        let remove = ["node", "remove", &format!("{node:032x}"), "--yes"];
+        let remove = [
+            "node",
+            "remove",
+            &format!("{node:032x}"),
+            "--yes",
+            "--accept-data-loss",
+        ];
         eventually("the lost node is removed", || {
             cluster.ctl(0, &remove).0 == Some(0)
         });

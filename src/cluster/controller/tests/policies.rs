@@ -154,7 +154,8 @@ async fn all_nodes_and_clients_group_addresses_by_the_clusters_prefix() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (first, operator) = start(&authority, &policies("5/hour"), &[]).await;
     let text = "ipv6_prefix = 56\npolicy.api.limit = \"2/hour\"";
-    operator.apply_policies(text).await.unwrap();
+    let active = operator.policy_file().await.unwrap();
+    operator.force_policies(&active, text).await.unwrap();
     let (second, admin) = start(&authority, &policies("5/hour"), &[first.address()]).await;
     let deadline = clock::mono_now().plus(Duration::from_secs(60));
     while admin.ring().await.unwrap().load.slots < 1000 {

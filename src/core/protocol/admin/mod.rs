@@ -88,6 +88,10 @@ pub enum AdminRequest<'a> {
         text: &'a str,
         /// If set, the request fails unless the active set has one of these tags.
         expected: Option<Vec<PolicyTag>>,
+        /// Applies the set even if overrides stop applying. A node that does not know this field
+        /// always does.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        force: bool,
     },
     /// Lists the versions of the policies that the cluster keeps.
     PolicyHistory,

@@ -139,6 +139,14 @@ pub struct NodeStatus {
 }
 extensible!(NodeStatus);
 
+impl NodeStatus {
+    /// Whether the followed policy file is valid, but its change has to be forced.
+    pub const fn is_policy_file_refused(&self) -> bool {
+        matches!(self.policy_file, PolicyFileState::Invalid(_))
+            && self.followed_file_differs_ms.is_some()
+    }
+}
+
 /// Whether a node can use its wall clock for calendar quotas. No other limit needs that clock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -264,7 +272,8 @@ pub enum PolicyFileState {
     Same,
     /// The file has different policies, which are not active.
     Differs,
-    /// The file cannot be used, for this reason. The previous set stays active meanwhile.
+    /// The file cannot be used, for this reason. The previous set stays active meanwhile. It may be
+    /// well-formed: see [`NodeStatus::is_policy_file_refused`].
     Invalid(String),
     /// A value that a newer release has added.
     #[serde(other)]

@@ -108,13 +108,15 @@ pub fn active_policies() -> AdminCall<'static, ActivePolicies> {
     }
 }
 
-/// With `expected`, it fails unless the active set has one of those tags.
+/// With `expected`, it fails unless the active set has one of those tags. Without `force`, it
+/// fails if overrides would stop applying.
 pub fn apply_policies(
     text: &str,
     expected: Option<Vec<PolicyTag>>,
+    force: bool,
 ) -> AdminCall<'_, ActivePolicies> {
     call! {
-        AdminRequest::ApplyPolicies { text, expected },
+        AdminRequest::ApplyPolicies { text, expected, force },
         AdminResponse::Applied { active, .. } => active,
     }
 }

@@ -32,7 +32,9 @@ fn messages_match_their_golden_vectors() {
         .describe::<Namespace>("client/namespace")
         .describe::<OverrideLayer>("client/override-layer")
         .assert_description("client-types.json")
-        .check::<AdminRequest<'_>>("admin/request")
+        .check_with::<AdminRequest<'_>>("admin/request", |bytes| {
+            frame::decode_extensible(bytes).ok()
+        })
         .check::<AdminResponse>("admin/response")
         .check::<ClockHealth>("admin/clock-health")
         .check::<FailureReason>("admin/failure-reason")

@@ -59,8 +59,17 @@ pub(super) async fn end_quarantine(
     connector: &Connector,
     output: Output,
     window: Duration,
+    yes: bool,
 ) -> Result<Exit, CliError> {
     let window_ms = millis(window);
+    // Printed separately, so that it also appears with --yes.
+    output::eprint_line(&format!(
+        "Keys can exceed their limits if any window, refill, calendar period or time to live was \
+         longer than {} when the counts were lost.",
+        duration(window_ms)
+    ));
+    confirm("End the quarantines that are older than that?", yes).await?;
+
     let command = NodeCommand::EndQuarantines {
         older_than_ms: window_ms,
     };

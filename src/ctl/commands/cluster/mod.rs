@@ -88,8 +88,9 @@ enum ClusterCommand {
     /// time from the loss to the end of the quota's period.
     ///
     /// If WINDOW is too short, keys can exceed their limits. A calendar quota, for example, would
-    /// start again from zero. To make a key available before its quota's period ends, set its usage
-    /// with `usage --set` instead.
+    /// start again from zero. The cluster cannot check WINDOW, so the command asks you to confirm it.
+    /// To make a key available before its quota's period ends, set its usage with `usage --set`
+    /// instead.
     ///
     /// Every node ends the quarantines that are older than WINDOW plus one second. The extra second
     /// covers permits that Rust clients had taken in advance. The command exits with 1 if any keys
@@ -98,6 +99,9 @@ enum ClusterCommand {
         /// Longest window that was active when the counts were lost, such as 1h or 30d
         #[arg(value_parser = parse_duration)]
         window: Duration,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
     },
     /// Clear the alert that the cluster raises after it has lost data
     ///
@@ -144,8 +148,8 @@ impl ClusterArgs {
             }
             ClusterCommand::Finalize(args) => args.run(connector, output).await,
             ClusterCommand::Shrink(args) => args.run(connector, output).await,
-            ClusterCommand::EndQuarantine { window } => {
-                data_loss::end_quarantine(connector, output, window).await
+            ClusterCommand::EndQuarantine { window, yes } => {
+                data_loss::end_quarantine(connector, output, window, yes).await
             }
             ClusterCommand::AcknowledgeLoss(args) => args.run(connector, output).await,
         }

@@ -126,7 +126,9 @@ enum NodeSubcommand {
     ///
     /// Keys are stored in groups called slots. A slot that still has a majority of its replicas
     /// loses nothing. Any other slot restarts from the copy that is left. If no copy is left, the
-    /// slot restarts empty, and its keys lose their overrides too.
+    /// slot restarts empty, and its keys lose their overrides too. The command refuses to risk that
+    /// unless you pass --accept-data-loss. With one replica, or with only two nodes that have never
+    /// had a third, the node has the only copy of its slots.
     ///
     /// The keys of every restarted slot are quarantined, so that the lost counts cannot let them
     /// exceed a limit. The quarantine lasts for one window of the limit, or until the end of the
@@ -135,17 +137,26 @@ enum NodeSubcommand {
     ///
     /// The command waits until those slots have restarted, which requires all other nodes to be up.
     /// If it cannot finish, it says what is left to do.
-    Remove {
-        /// Address of the failed node, or the first characters of its ID
-        node: String,
-        /// Do not ask for confirmation
-        #[arg(long)]
-        yes: bool,
-        /// Remove the node even if others can still reach it, as long as the node that you
-        /// contact cannot. This implies --yes
-        #[arg(long)]
-        force: bool,
-    },
+    Remove(RemoveArgs),
+}
+
+#[derive(Debug, clap::Args)]
+struct RemoveArgs {
+    /// Address of the failed node, or the first characters of its ID
+    node: String,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Remove the node even if the remaining nodes have too few copies of some keys
+    ///
+    /// Those keys can lose their counts, overrides and blocks. If the node is in fact still running,
+    /// they can also exceed their limits.
+    #[arg(long)]
+    accept_data_loss: bool,
+    /// Remove the node even if others can still reach it, as long as the node that you contact
+    /// cannot. This implies --yes and --accept-data-loss
+    #[arg(long)]
+    force: bool,
 }
 
 impl NodeArgs {
@@ -194,9 +205,8 @@ impl NodeArgs {
                     &format!("now has weight {weight}; slots will rebalance"),
                 )
             }
-            NodeSubcommand::Remove { node, yes, force } => {
-                let remove =
-                    async |admin: &Admin| remove(connector, admin, &node, yes, force).await;
+            NodeSubcommand::Remove(args) => {
+                let remove = async |admin: &Admin| remove(connector, admin, &args).await;
                 // The node waits for slots to recover, so use the longer timeout of the catalog.
                 connector.with_catalog(remove).await?
             }
@@ -287,22 +297,23 @@ async fn hand_off_slots(
 async fn remove(
     connector: &Connector,
     admin: &Admin,
-    name: &str,
-    yes: bool,
-    force: bool,
+    args: &RemoveArgs,
 ) -> Result<NodeOutput, CliError> {
     let ring = admin.ring().await?;
-    let member = resolve_node(&ring, name)?;
+    let member = resolve_node(&ring, &args.node)?;
     let poll = async |cluster: &mut ClusterPoller| Ok(cluster.poll_with_full_timeout().await?);
     let replies = with_cluster(connector, poll).await?;
     let removal = Removal::new(&ring, member, &replies);
-    removal.check(force)?;
+    removal.check(args.force)?;
+    if !args.force && !args.accept_data_loss {
+        removal.check_copies()?;
+    }
 
     // Printed separately, so that it also appears with --yes.
     if let Some(warning) = removal.replica_warning() {
         output::eprint_line(&warning);
     }
-    confirm(&removal.question(), yes || force).await?;
+    confirm(&removal.question(), args.yes || args.force).await?;
 
     let node = member.node;
     admin.node_command(NodeCommand::Remove { node }).await?;

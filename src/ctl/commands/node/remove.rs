@@ -1,5 +1,7 @@
 //! Safety checks and warnings for `node remove`.
 
+use std::collections::BTreeMap;
+
 use ratelimit_client::admin::{NodeState, RingNode, RingStatus};
 
 use crate::cluster::{NodeReply, SlotAssignment, find_member, has_departed};
@@ -52,6 +54,50 @@ impl<'a> Removal<'a> {
         }
     }
 
+    /// Fails unless the nodes that respond have every acknowledged write, and the others could not
+    /// go on granting by themselves.
+    ///
+    /// Both hold for a slot with two copies of three. With fewer replicas, every write needs all of
+    /// them, so one copy is enough.
+    pub(super) fn check_copies(&self) -> Result<(), CliError> {
+        if has_departed(self.member.state) {
+            return Ok(());
+        }
+        let needed = if self.has_three_replicas() { 2 } else { 1 };
+
+        let mut copies = BTreeMap::new();
+        let others = self.replies.iter().filter(|reply| reply.node != self.id());
+        for replicas in others.filter_map(|reply| reply.response()?.ring.replicas.as_ref()) {
+            for slot in &replicas.stored {
+                *copies.entry(slot).or_insert(0) += 1;
+            }
+        }
+        let slots: u64 = self.ring.runs.iter().map(|run| u64::from(run.slots)).sum();
+        let safe = copies.values().filter(|&&count| count >= needed).count();
+        let at_risk = slots.saturating_sub(safe as u64);
+        if at_risk == 0 {
+            return Ok(());
+        }
+
+        let message = format!(
+            "cannot remove {} at {}: the nodes that respond have {} of {}, whose keys could lose \
+             their counts, overrides and blocks",
+            self.id(),
+            self.member.address,
+            if needed == 1 {
+                "no copy"
+            } else {
+                "fewer than two copies"
+            },
+            plural(at_risk, "slot")
+        );
+        Err(CliError::message(Exit::Rejected, message).hint(
+            "start the missing nodes if their disks exist, and then take this one out with \
+             `ratelimitctl node leave`; if the data is gone for good, and the node is stopped, pass \
+             --accept-data-loss",
+        ))
+    }
+
     /// Returns the text of the confirmation prompt.
     pub(super) fn question(&self) -> String {
         let id = self.id();
@@ -89,8 +135,7 @@ impl<'a> Removal<'a> {
 
         let owned = SlotAssignment::from_ring(self.ring).owned_by(self.id());
         let slots = plural(owned, "slot");
-        let is_replicated = replicas.is_some_and(|replicas| replicas.wanted > 1);
-        match (owned, is_replicated) {
+        match (owned, self.has_three_replicas()) {
             (0, false) => "It owns no slots, so no counts are lost.".to_owned(),
             (0, true) => "It owns no slots, and other nodes hold its replicas.".to_owned(),
             // Either the failover is still in progress or the slots have lost their quorum. The
@@ -126,6 +171,17 @@ impl<'a> Removal<'a> {
         Some(format!(
             "warning: {effect}; add nodes until there are {wanted}"
         ))
+    }
+
+    /// A cluster that has never had three nodes keeps one replica, whatever it is set to.
+    fn has_three_replicas(&self) -> bool {
+        let members = self
+            .ring
+            .nodes
+            .iter()
+            .filter(|node| !has_departed(node.state));
+        let replicas = self.ring.replicas.as_ref();
+        replicas.is_some_and(|replicas| replicas.wanted == 3) && members.count() >= 3
     }
 
     const fn id(&self) -> DisplayNodeId {

@@ -100,15 +100,18 @@ enum PolicyCommand {
     /// then. The command refuses the file if someone has changed the policies since, because
     /// applying it would undo their change. After a successful change, the command updates that
     /// line, so that you can keep editing the file.
+    ///
+    /// The cluster refuses a file with which an admin's overrides or blocks would stop applying, such
+    /// as one that renames a tier in use. The error says how to move or delete them. It also refuses
+    /// a new `ipv6_prefix`, which gives every IPv6 client a fresh budget.
     Apply(ApplyArgs),
     /// Apply an earlier version again, as a new version
     Rollback {
         /// Number of a version from `history` [default: the version before the active one]
         #[arg(id = "number", value_name = "VERSION")]
         version: Option<u64>,
-        /// Do not ask for confirmation
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Replay an access log to see what a limit would have denied
     Replay(replay::ReplayArgs),
@@ -120,10 +123,18 @@ enum PolicyCommand {
 struct ApplyArgs {
     /// Policy file, in the format of limits.toml
     file: PathBuf,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+// What the user has agreed to in advance.
+#[derive(Debug, Clone, Copy, clap::Args)]
+struct Consent {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// Apply the file even if the policies have changed since `policy show` printed it
+    /// Make the change even if overrides or blocks stop applying, if `ipv6_prefix` changes, or if
+    /// the policies have changed since `policy show` printed the file
     #[arg(long)]
     force: bool,
 }
@@ -152,9 +163,9 @@ impl PolicyArgs {
                 let apply = async |admin: &Admin| apply(connector, admin, &file, &args).await;
                 output.print(&connector.with_catalog(apply).await?)?;
             }
-            PolicyCommand::Rollback { version, yes } => {
+            PolicyCommand::Rollback { version, consent } => {
                 let roll_back =
-                    async |admin: &Admin| roll_back(connector, admin, version, yes).await;
+                    async |admin: &Admin| roll_back(connector, admin, version, consent).await;
                 output.print(&connector.with_catalog(roll_back).await?)?;
             }
         }
@@ -229,12 +240,12 @@ async fn apply(
 ) -> Result<DiffOutput, CliError> {
     let active = admin.policy_file().await?;
     let changes = diff::diff(&parse(&active)?, &file.set);
-    if !args.force && !changes.is_empty() {
+    if !args.consent.force && !changes.is_empty() {
         file.check_not_stale(&active)?;
     }
 
     let text = version_line::remove(&file.text);
-    let (applied, diff) = replace(connector, admin, &active, &text, changes, args.yes).await?;
+    let (applied, diff) = replace(connector, admin, &active, &text, changes, args.consent).await?;
     if diff.applied {
         file.record_version(&applied);
     }
@@ -245,7 +256,7 @@ async fn roll_back(
     connector: &Connector,
     admin: &Admin,
     version: Option<u64>,
-    yes: bool,
+    consent: Consent,
 ) -> Result<DiffOutput, CliError> {
     let active = admin.policy_file().await?;
     let previous = active.version.saturating_sub(1);
@@ -255,7 +266,7 @@ async fn roll_back(
     }
     let target = history::fetch(admin, version.unwrap_or(previous)).await?;
     let changes = diff::diff(&parse(&active)?, &parse(&target)?);
-    let (_, diff) = replace(connector, admin, &active, &target.text, changes, yes).await?;
+    let (_, diff) = replace(connector, admin, &active, &target.text, changes, consent).await?;
     Ok(diff)
 }
 
@@ -266,7 +277,7 @@ async fn replace(
     active: &ActivePolicies,
     text: &str,
     changes: Vec<PolicyChange>,
-    yes: bool,
+    Consent { yes, force }: Consent,
 ) -> Result<(ActivePolicies, DiffOutput), CliError> {
     let diff = DiffOutput::new(active, changes);
     let old = parse(active)?;
@@ -278,10 +289,12 @@ async fn replace(
     }
 
     // Sent even without changes, because the node's copy may be out of date.
-    let applied = admin
-        .replace_policies(active, text)
-        .await
-        .map_err(explain_failure)?;
+    let applied = if force {
+        admin.force_policies(active, text).await
+    } else {
+        admin.replace_policies(active, text).await
+    };
+    let applied = applied.map_err(explain_failure)?;
     if applied.version == active.version {
         return Ok((applied, diff));
     }

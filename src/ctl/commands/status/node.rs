@@ -70,8 +70,13 @@ impl NodeStatusOutput {
             PolicyFileState::Differs => "differs from the active policies".to_owned(),
             PolicyFileState::Invalid(error) => {
                 let error = error.replace('\n', " ");
+                let verdict = if status.is_policy_file_refused() {
+                    "refused"
+                } else {
+                    "invalid"
+                };
                 red(&format!(
-                    "invalid, the previous policies remain active: {error}"
+                    "{verdict}, the previous policies remain active: {error}"
                 ))
             }
         };

@@ -51,7 +51,7 @@ async fn get(request: ApiRequest) -> ApiResult {
 /// `PUT /v1/policies`. The body may have any content type, because few clients know TOML's.
 async fn put(request: ApiRequest, body: Body) -> ApiResult {
     request.caller.authorize(Permission::AdministerAll)?;
-    request.query(PARAMS)?;
+    let force = request.query(&[Param::TimeoutMs, Param::Force])?.force == Some(true);
     let max_bytes = request.api.limits.max_bulk_body_bytes;
     let body = request.read(body, max_bytes).await?;
     let expected = expected_tags(&request.headers)?;
@@ -76,7 +76,7 @@ async fn put(request: ApiRequest, body: Body) -> ApiResult {
     }
 
     // This node's copy may be out of date, so the precondition travels with the change.
-    let change = call::admin::apply_policies(text, expected);
+    let change = call::admin::apply_policies(text, expected, force);
     let response = request.dispatcher.admin(change.request()).await;
     match change.result(response).map_err(WireError::from) {
         Ok(active) => Ok(policy_file(entity_tag(active.tag()), active.text)),
@@ -256,6 +256,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         .summary("Replace the cluster's policy file")
         .required_token()
         .parameter(if_match)
+        .query(&[Param::Force])
         .body::<String>(TOML)
         .body::<String>("text/plain")
         .response(200, "The active policy file")

@@ -102,7 +102,10 @@ fn remove(cluster: &Cluster, index: usize, node_id: u128) {
     let mut printed = String::new();
     let deadline = now_ns() + u64::try_from(HANG_TIMEOUT.as_nanos()).unwrap();
     eventually("the wiped node is removed", || {
-        let (code, result) = cluster.ctl(other.unwrap(), &["node", "remove", &node_id, "--yes"]);
+        let (code, result) = cluster.ctl(
+            other.unwrap(),
+            &["node", "remove", &node_id, "--yes", "--accept-data-loss"],
+        );
         if printed != result {
             println!(
                 "  node remove: {}",
