@@ -3,7 +3,8 @@
 use std::fs;
 use std::process::Command;
 
-use distributed_rate_limiter::{Client, KeyOverride, Limiter, LimiterOptions};
+use distributed_rate_limiter::policy::KeyOverride;
+use distributed_rate_limiter::{Client, Limiter, LimiterOptions};
 use ratelimit_config::PolicyFile;
 
 use crate::support::{Cluster, bin_dir, eventually, http, until_available};
@@ -106,7 +107,7 @@ async fn a_policy_is_removed_only_once_its_admins_blocks_are_dealt_with() {
         let decision = client.check("login", "hasty").await.unwrap();
         assert_eq!(decision.allowed, is_allowed);
     }
-    succeeded(cluster.ctl(0, &["pause", "login", "paused", "--for", "1hour"]));
+    succeeded(cluster.ctl(0, &["pause", "login", "paused", "1hour"]));
 
     let advice = refused(apply(&cluster, OTHER, &[]), "so 1 override or block would");
     let export = "ratelimitctl override export";

@@ -141,7 +141,9 @@ impl CatalogService {
             let response = self.ask_owner_with_retries(&request).await?;
             self.adopt(response).await?
         } else {
-            let policies = owner::parse(text).await?;
+            // The owner checks what only a new file may not have.
+            let is_new = false;
+            let policies = owner::parse(text, is_new).await?;
             match with_retries(|| self.submit(&change, &policies)).await? {
                 Submitted::Answered(catalog, outcome) => (catalog, outcome),
                 Submitted::Refused(reason) => return Err(WireError::CommandRefused { reason }),

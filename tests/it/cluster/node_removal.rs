@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use distributed_rate_limiter::admin::NodeCommand;
-use distributed_rate_limiter::{KeyOverride, Routing, Source};
+use distributed_rate_limiter::policy::KeyOverride;
+use distributed_rate_limiter::{Routing, Source};
 use futures_util::future::join_all;
 
 use super::policies;
