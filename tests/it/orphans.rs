@@ -227,7 +227,10 @@ async fn an_upload_over_http_is_refused_unless_it_is_forced() {
     let token = "0123456789abcdef0123456789abcdef";
     let token_file = dir.path().join("admin.token");
     fs::write(&token_file, token).unwrap();
-    let settings = format!("[http]\ntoken_file = '{}'\n", token_file.display());
+    let settings = format!(
+        "[http]\nlisten = '127.0.0.1:0'\ntoken_file = '{}'\n",
+        token_file.display()
+    );
     let cluster = Cluster::start_with(1, 1, PRO, &settings).await;
     let client = cluster.client_as_admin().await;
     set(&client, "api", "customer", KeyOverride::tier("pro")).await;
