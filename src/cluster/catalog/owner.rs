@@ -242,11 +242,7 @@ pub(super) fn evaluate(
     policies: ParsedPolicies,
 ) -> Result<(Catalog, Outcome), WireError> {
     let active_set = &current.policies().set;
-    if change
-        .expected
-        .as_ref()
-        .is_some_and(|tags| !tags.contains(&current.policy_tag()))
-    {
+    if !change.may_replace(current.policy_tag()) {
         return Ok((current.clone(), Outcome::Conflict));
     }
     if find_applied(current.head(), change, policies.hash).is_some() {
@@ -273,7 +269,7 @@ fn is_new_text(head: &Head, change: &PolicyChange) -> bool {
     change.author.file().is_none() && !head.versions().any(|entry| entry.has_text(text))
 }
 
-async fn parse(text: &str, is_new: bool) -> Result<ParsedPolicies, WireError> {
+pub(super) async fn parse(text: &str, is_new: bool) -> Result<ParsedPolicies, WireError> {
     const NAME: &str = "the applied file";
     let text = text.to_owned();
     let parsed = spawn_blocking(move || {
