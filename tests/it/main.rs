@@ -29,6 +29,7 @@ mod mutations;
 mod outcomes;
 mod packaging;
 mod permissions;
+mod power_loss;
 mod preauth;
 mod reference;
 mod reload;
@@ -44,3 +45,4 @@ mod tiers;
 mod tokens;
 #[cfg(feature = "otlp")]
 mod traces;
+mod undone_edits;
