@@ -302,6 +302,21 @@ fn check_key_from(http: &HttpConfig, has_client_token: bool) -> Vec<SettingProbl
     problems
 }
 
+/// No default suits `"client-address"`. With too few proxies, all clients share the key of a proxy,
+/// and with too many, they can choose their own.
+pub(super) fn require_trusted_proxies(
+    http: &HttpConfig,
+    origins: &Origins,
+) -> Option<SettingProblem> {
+    if !http.key_from.contains(&KeyFrom::ClientAddress) || origins.is_set("http.trusted_proxies") {
+        return None;
+    }
+    let message = "\"client-address\" requires `trusted_proxies`";
+    let hint = "set it in [http] to the number of your proxies that append to `X-Forwarded-For`, or \
+                to 0 if clients connect to the node directly";
+    Some(SettingProblem::error("http.key_from", message).hint(hint))
+}
+
 pub(super) fn check_tls(http: &HttpConfig, resp: &RespConfig) -> Option<SettingProblem> {
     let both_or_neither = "set both for HTTPS, or neither for plain HTTP";
     Some(match (&http.tls_cert, &http.tls_key, &http.tls_client_ca) {

@@ -177,8 +177,7 @@ impl NodeSources {
     /// are invalid.
     pub fn load(&self) -> Result<Validated<NodeConfig>, ConfigError> {
         let (config, origins) = self.merge()?;
-        let diagnostics = origins.diagnose(config.problems());
-        Validated::new(config, diagnostics)
+        check_loaded(config, &origins)
     }
 
     /// Like [`Self::load`], with the defaults of `ratelimitd start`: HTTP is on, the
@@ -209,8 +208,7 @@ impl NodeSources {
         config.http.listen.get_or_insert(default_address);
         add_start_tokens(&mut config, require_token);
 
-        let diagnostics = origins.diagnose(config.problems());
-        Validated::new(config, diagnostics)
+        check_loaded(config, &origins)
     }
 
     /// Returns whether `flags` or `variables` name a `node.toml`.
@@ -253,6 +251,16 @@ impl NodeSources {
         config.apply(self.flags.clone(), &mut origins);
         Ok((config, origins))
     }
+}
+
+/// Validates settings as a whole, given where each has come from.
+fn check_loaded(
+    config: NodeConfig,
+    origins: &Origins,
+) -> Result<Validated<NodeConfig>, ConfigError> {
+    let mut problems = config.problems();
+    problems.extend(checks::require_trusted_proxies(&config.http, origins));
+    Validated::new(config, origins.diagnose(problems))
 }
 
 impl NodeConfig {
@@ -493,8 +501,9 @@ impl<'de> Deserialize<'de> for AfterPowerLoss {
 pub(super) fn validate(source: &SourceFile) -> Result<Vec<Diagnostic>, ConfigError> {
     let (config, origins) = parse(source)?;
     let requires_token = config.http.has_token(TokenRole::Client);
-    let diagnostics = origins.diagnose(config.check_frontends(requires_token));
-    Ok(Validated::new((), diagnostics)?.warnings)
+    let mut problems = config.check_frontends(requires_token);
+    problems.extend(checks::require_trusted_proxies(&config.http, &origins));
+    Ok(Validated::new((), origins.diagnose(problems))?.warnings)
 }
 
 /// Deserializes a `node.toml` and checks each value on its own. Paths are left unresolved.

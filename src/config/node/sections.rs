@@ -296,7 +296,8 @@ pub struct HttpConfig {
     #[serde(deserialize_with = "values::key_from")]
     pub key_from: Vec<KeyFrom>,
     /// The number of reverse proxies whose `X-Forwarded-For` or `Forwarded` entries are trusted, 0
-    /// to 16. Default: 0, which uses the address of the connection.
+    /// to 16. Default: 0, which uses the address of the connection. A `node.toml` that takes keys from
+    /// the client's address must state it.
     #[serde(deserialize_with = "values::integer::<_, _, 0, 16>")]
     pub trusted_proxies: usize,
     /// An admin token for programs that embed a node. `node.toml` accepts tokens only in files.

@@ -559,6 +559,19 @@ fn key_from_accepts_one_source_or_a_list() {
 }
 
 #[test]
+fn client_address_needs_a_stated_number_of_proxies() {
+    let text = "[http]\nkey_from = ['header:x-api-key', 'client-address']\n";
+    let refusal = "2:12: error: \"client-address\" requires `trusted_proxies`";
+    assert_prefixes(&file_diagnostics(text), &[refusal]);
+    assert!(validate(&SourceFile::new("node.toml", text)).is_err());
+
+    for proxies in [0, 1] {
+        let text = format!("{text}trusted_proxies = {proxies}");
+        assert_prefixes(&file_diagnostics(&text), &[]);
+    }
+}
+
+#[test]
 fn warns_about_trusted_proxies_without_client_address() {
     assert_prefixes(
         &file_diagnostics("[http]\ntrusted_proxies = 1"),
@@ -831,6 +844,7 @@ fn the_key_determines_the_type_of_a_variable() {
             "RATELIMITD_HTTP_KEY_FROM",
             "header:x-api-key, client-address",
         ),
+        ("RATELIMITD_HTTP_TRUSTED_PROXIES", "0"),
     ];
     let config = load_env(NodeFlags::default(), &variables).unwrap().value;
     assert_eq!(config.cluster.zone, "1");
