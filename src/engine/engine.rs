@@ -125,7 +125,7 @@ impl Engine {
         let checker = Checker::new(&states, &quorum, &counters);
         let waiters = Arc::new(WaitQueues::new(options.waiters));
         let engine = Self {
-            resolver: Resolver::new(&recovered.info, &quarantine),
+            resolver: Resolver::new(&recovered.info, &states, &quarantine)?,
             info: recovered.info,
             versions: Arc::clone(&recovered.versions),
             keys: KeyAccess::new(&states, &quorum, &quarantine, &checker),
@@ -192,9 +192,7 @@ impl Engine {
                         None => unreachable!("every inline request has an entry"),
                     },
                 };
-                let query = self
-                    .resolver
-                    .key_query(policy, request.target.key, request.cost)?;
+                let query = self.resolver.check_query(policy, request)?;
                 Ok(ResolvedCheck { query, policy })
             })
             .collect();
@@ -229,10 +227,7 @@ impl Engine {
             return;
         };
         let policy = &*policy;
-        let Ok(query) = self
-            .resolver
-            .key_query(policy, request.target.key, request.cost)
-        else {
+        let Ok(query) = self.resolver.check_query(policy, request) else {
             return;
         };
         let pending = PendingDecision {
@@ -247,9 +242,7 @@ impl Engine {
     /// [`Engine::check_batch`] it does not allocate, and does not update the per-policy metrics.
     pub fn check_single(&self, request: &CheckRequest<'_>, mode: CheckMode) -> PendingDecision {
         let decide = |policy: &ActivePolicy| {
-            let query = self
-                .resolver
-                .key_query(policy, request.target.key, request.cost)?;
+            let query = self.resolver.check_query(policy, request)?;
             self.table().stripes().prefetch_record(query.id);
             let context = self.checker.context(mode, OnEvicted::Load);
             let check = ResolvedCheck { query, policy };
@@ -310,7 +303,7 @@ impl Engine {
         let key = self.resolver.ipv6_prefix().group(request.target.key);
         let limits = policy.limits_for(&key);
         if let Some(pending) = self.checker.decide_by_policy_alone(&policy, limits) {
-            if let Ok(query) = self.resolver.key_query(&policy, request.target.key, 0) {
+            if let Ok(query) = self.resolver.check_query(&policy, request) {
                 let policy = &policy;
                 let check = ResolvedCheck { query, policy };
                 let decisions = slice::from_ref(&pending);

@@ -211,7 +211,9 @@ async fn envoys_tally_equals_the_nodes() {
     for domain in ["missing", "api"] {
         caller.post(TOKEN, "/v1/check/api", &json!({"key": "k"}));
         let body = json!({"domain": domain, "descriptors": [descriptor("api")]});
-        assert_eq!(caller.post(TOKEN, "/json", &body).status, 200);
+        let reply = caller.post(TOKEN, "/json", &body);
+        assert_eq!(reply.status, 429, "{reply:?}");
+        assert!(reply.body.contains("has no rules"), "{reply:?}");
         caller.assert_counted(&["api denied", "(unknown) failed", "(unknown) unknown_domain"]);
     }
 }

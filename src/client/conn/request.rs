@@ -148,8 +148,8 @@ mod tests {
     fn the_largest_valid_check_fits_the_buffer() {
         let name = "n".repeat(64);
         let key = "k".repeat(256);
-        let largest = CheckRequest {
-            target: PolicyKey {
+        let largest = CheckRequest::new(
+            PolicyKey {
                 policy: PolicyRef::Inline {
                     namespace: Namespace::Native,
                     name: &name,
@@ -157,8 +157,8 @@ mod tests {
                 },
                 key: &key,
             },
-            cost: u64::MAX,
-        };
+            u64::MAX,
+        );
         assert!(encode_check(&largest, &mut [0; MAX_CHECK_BYTES]).is_ok());
     }
 

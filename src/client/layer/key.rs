@@ -28,6 +28,7 @@ impl<F: Fn(&Parts) -> Option<String> + Send + Sync + 'static> KeyExtractor for F
 /// The key from `Authorization` is the credential alone, so `Bearer abc` and `bearer  abc` both
 /// give `abc`. A request has no key if it repeats the header or its credential is ambiguous, as in
 /// `Bearer abc def`, because the service might then use another value than the one that is counted.
+/// An empty header, or an authorization that is only a scheme, counts as missing.
 ///
 /// This does not authenticate. Any scheme is accepted, as is a single word without one, and each
 /// invented token gets a limit of its own. So authenticate first, or limit the caller's address too
@@ -53,7 +54,8 @@ impl KeyExtractor for HeaderKey {
         if values.next().is_some() {
             return None;
         }
-        header_key(self.0.as_str(), value).ok().map(Cow::Borrowed)
+        let key = header_key(self.0.as_str(), value).ok()?;
+        (!key.is_empty()).then_some(Cow::Borrowed(key))
     }
 }
 

@@ -359,7 +359,7 @@ fn fix_failing_checks(reason: FailureReason) -> String {
         FailureReason::UnknownDomain => {
             "Correct the domain in Envoy's filter, or add an `[[envoy]]` table for it to the \
              policies.\n\
-             Until then, Envoy lets these requests pass without a limit."
+             Until then, the nodes refuse these requests."
                 .into()
         }
         FailureReason::NotPermitted => {

@@ -13,7 +13,7 @@ use ratelimit_core::policy::{
     LimitError, LimitKind, LimitList, Limits, ListedLimit, MAX_POLICY_NAME_BYTES,
     MAX_RESERVATION_TTL, MAX_WINDOW_MS, Policy, PolicySet, TimeZone, is_policy_name,
 };
-use ratelimit_core::types::{HeaderStyle, names_authorization};
+use ratelimit_core::types::HeaderStyle;
 use toml::de::DeValue;
 
 use super::ambiguity::{entry_without_braces, is_stray_limit, is_stray_override};
@@ -95,7 +95,6 @@ pub(crate) fn parse(
         purpose,
         policy_names: BTreeSet::new(),
         concurrency_policies: BTreeSet::new(),
-        plain_text_policies: BTreeSet::new(),
         ipv6_prefix: Ipv6Prefix::default(),
     };
     let set = parser.policy_set(&TomlTable::root(root.get_ref(), &reporter));
@@ -145,8 +144,6 @@ struct PolicyParser<'a> {
     policy_names: BTreeSet<&'a str>,
     /// The policies with a concurrency limit, also in a tier or a file override.
     concurrency_policies: BTreeSet<&'a str>,
-    /// The valid policies without `secret_keys`.
-    plain_text_policies: BTreeSet<&'a str>,
     ipv6_prefix: Ipv6Prefix,
 }
 
@@ -201,9 +198,6 @@ impl<'a> PolicyParser<'a> {
                 {
                     self.concurrency_policies.insert(name);
                 }
-                if !policy.secret_keys {
-                    self.plain_text_policies.insert(name);
-                }
                 set.policies.insert(name.to_owned(), policy);
             }
         }
@@ -227,7 +221,7 @@ impl<'a> PolicyParser<'a> {
         let durability = table.get("durability").and_then(|field| field.one_of());
         let shadow = table.flag("shadow");
         let store_keys = table.flag("store_keys");
-        let secret_keys = table.flag("secret_keys");
+        let secret_keys = table.get("secret_keys").and_then(|field| field.boolean());
 
         let timezone = table
             .get("timezone")
@@ -246,7 +240,7 @@ impl<'a> PolicyParser<'a> {
         let file_overrides = table
             .subtable("override")
             .map_or_else(BTreeMap::new, |table| self.file_overrides(&table));
-        if secret_keys
+        if secret_keys == Some(true)
             && !file_overrides.keys().all(FileOverrideTarget::is_address)
             && let Some(field) = table.get("secret_keys")
         {
@@ -616,7 +610,6 @@ impl<'a> PolicyParser<'a> {
                 self.reporter.error(&field.span, message, None);
             }
         }
-        self.check_credentials(&action, &entries, &table.span);
         Some(DescriptorRule {
             entries,
             action,
@@ -625,23 +618,6 @@ impl<'a> PolicyParser<'a> {
             hits: hits.unwrap_or_default(),
             allow_refunds,
         })
-    }
-
-    /// Warns of a rule that puts a credential into a key that is not secret.
-    fn check_credentials(&self, action: &RuleAction, entries: &[EntryMatch], span: &Span) {
-        let RuleAction::Limit { policy, key } = action else {
-            return;
-        };
-        let template = key.as_ref().map(KeyTemplate::as_str);
-        let is_in_key = |name: &str| template.is_none_or(|text| text.contains(name));
-        let has_credential = entries
-            .iter()
-            .any(|entry| names_authorization(&entry.key) && is_in_key(&entry.key));
-        if has_credential && self.plain_text_policies.contains(policy.as_str()) {
-            let message = "this rule's keys are credentials, and will be shown, logged and stored";
-            let hint = format!("set `secret_keys = true` in the policy `{policy}`");
-            self.reporter.warn(span, message, Some(&hint));
-        }
     }
 
     fn replaces(

@@ -194,7 +194,7 @@ impl<'a> TomlField<'a> {
         Some(text)
     }
 
-    fn boolean(&self) -> Option<bool> {
+    pub(super) fn boolean(&self) -> Option<bool> {
         let value = self.value.as_bool();
         if value.is_none() {
             let is_quoted = matches!(self.value.as_str(), Some("true" | "false"));

@@ -92,8 +92,8 @@ fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Resu
     if *store_keys {
         writeln!(f, "store_keys = true")?;
     }
-    if *secret_keys {
-        writeln!(f, "secret_keys = true")?;
+    if let Some(secret_keys) = secret_keys {
+        writeln!(f, "secret_keys = {secret_keys}")?;
     }
     if !tiers.is_empty() {
         writeln!(f, "\n[policy.{name}.tier]")?;

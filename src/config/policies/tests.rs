@@ -663,7 +663,8 @@ prop_compose! {
             .filter_map(|(name, (_, shadow))| Some((name.clone(), shadow.clone()?)))
             .collect();
         let tiers = tier_lists.into_iter().map(|(name, (enforced, _))| (name, enforced)).collect();
-        let secret_keys = exact.is_empty() && ranges.is_empty() && prefixes.is_empty();
+        let has_no_overrides = exact.is_empty() && ranges.is_empty() && prefixes.is_empty();
+        let secret_keys = store_keys.then_some(has_no_overrides);
         Policy {
             limits, shadow_limits, on_failure, durability, shadow, exact, ranges, prefixes, tiers,
             tier_shadow_limits, timezone, block_for, max_pause, max_ttl, max_keys, store_keys,

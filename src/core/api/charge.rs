@@ -11,7 +11,7 @@ use super::call_outcome::{Operation, Outcome};
 use super::check::Check;
 use super::error::Error;
 use super::stopwatch::Stopwatch;
-use super::target::OwnedTarget;
+use super::target::OwnedCheck;
 use crate::protocol::call;
 use crate::protocol::client::{CheckRequest, WireDecision};
 
@@ -101,11 +101,9 @@ pub async fn charge_each<E: BackendError>(
 ) -> Result<Vec<WireDecision>, ChargeError<E>> {
     let start = |check: &CheckRequest<'_>| {
         let owners = Arc::clone(&backend);
-        let target = OwnedTarget::new(&check.target);
-        let cost = check.cost;
+        let check = OwnedCheck::new(check);
         FinishOnDrop::new(&backend, async move {
-            let target = target.get();
-            let charge = call::key::charge(CheckRequest { target, cost });
+            let charge = call::key::charge(check.get());
             send(&*owners, charge, timeout).await
         })
     };

@@ -148,10 +148,7 @@ pub(super) fn to_operator_target<'a>(check: &Check<'a>) -> Result<PolicyKey<'a>,
 
 /// Validates the check and returns it in wire form.
 pub fn to_request<'a>(check: &Check<'a>) -> Result<CheckRequest<'a>, Error> {
-    Ok(CheckRequest {
-        target: to_target(check)?,
-        cost: check.cost,
-    })
+    Ok(CheckRequest::new(to_target(check)?, check.cost))
 }
 
 #[cfg(test)]

@@ -86,7 +86,7 @@ pub use self::atomic_check::{
 };
 pub use self::handle::{DEFAULT_RESERVATION_TTL, ReservationHandle};
 pub use self::outcome::{AtomicError, AtomicOutcome, WireAtomicDecision};
-pub use self::target::OwnedTarget;
+pub use self::target::{OwnedCheck, OwnedTarget};
 pub use self::token::TokenKey;
 pub use self::waiting::{Granted, WaitAllCall, wait};
 pub use crate::protocol::listing::{Cursor, OverrideFilter, ParseCursorError, UsageFilter};

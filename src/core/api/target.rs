@@ -1,9 +1,9 @@
-//! A policy and key that outlive the request they came in.
+//! A policy and key, or a whole check, that outlive the request they came in.
 
 use serde::{Deserialize, Serialize};
 
 use crate::policy::RawLimit;
-use crate::protocol::client::{Namespace, PolicyKey, PolicyRef};
+use crate::protocol::client::{CheckRequest, Namespace, PolicyKey, PolicyRef};
 
 /// An owned [`PolicyKey`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -49,5 +49,31 @@ impl OwnedTarget {
     /// Returns whether both name the same counts, whatever their inline limits.
     pub(super) fn shares_counts_with(&self, other: &Self) -> bool {
         self.key == other.key && self.policy == other.policy && self.namespace == other.namespace
+    }
+}
+
+/// An owned [`CheckRequest`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OwnedCheck {
+    target: OwnedTarget,
+    cost: u64,
+    is_credential: bool,
+}
+
+impl OwnedCheck {
+    pub fn new(check: &CheckRequest<'_>) -> Self {
+        Self {
+            target: OwnedTarget::new(&check.target),
+            cost: check.cost,
+            is_credential: check.is_credential,
+        }
+    }
+
+    pub fn get(&self) -> CheckRequest<'_> {
+        CheckRequest {
+            target: self.target.get(),
+            cost: self.cost,
+            is_credential: self.is_credential,
+        }
     }
 }

@@ -378,16 +378,18 @@ async fn duplicates_are_counted_together() {
 #[tokio::test]
 async fn an_invalid_check_counts_nothing_and_fails_only_its_own_atomic_check() {
     let owners = Owners::with_usage(&[("full", 1)]);
-    let inline = |window_ms| CheckRequest {
-        target: PolicyKey {
-            policy: PolicyRef::Inline {
-                namespace: Namespace::Native,
-                name: "10",
-                limits: vec![RawLimit::window(10, window_ms)],
+    let inline = |window_ms| {
+        CheckRequest::new(
+            PolicyKey {
+                policy: PolicyRef::Inline {
+                    namespace: Namespace::Native,
+                    name: "10",
+                    limits: vec![RawLimit::window(10, window_ms)],
+                },
+                key: "c",
             },
-            key: "c",
-        },
-        cost: 1,
+            1,
+        )
     };
     let atomics = [
         atomic(&[("10", "a", 1), ("1", "full", 1), ("unknown", "a", 1)]),

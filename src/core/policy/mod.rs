@@ -144,9 +144,11 @@ pub struct Policy {
     /// be listed. A change applies to an existing key when that is next used or read.
     pub store_keys: bool,
     /// Whether the keys are secrets, such as API keys. A key's hash then replaces its text wherever
-    /// that would be shown, logged or stored, unless the key is an IP address. File overrides need
-    /// the text, so `limits.toml` then allows only those for addresses.
-    pub secret_keys: bool,
+    /// that would be shown, logged or stored, unless the key is an IP address.
+    ///
+    /// By default, the keys are secret that a node takes from a header or an Envoy entry whose name
+    /// means a credential, and those that callers name themselves are not.
+    pub secret_keys: Option<bool>,
 }
 
 impl Policy {
@@ -169,7 +171,7 @@ impl Policy {
             max_ttl: None,
             max_keys: None,
             store_keys: false,
-            secret_keys: false,
+            secret_keys: None,
         }
     }
 
@@ -200,15 +202,16 @@ impl Policy {
         !self.shadow || (cause.is_block() && !matches!(cause, DenialCause::BlockFor))
     }
 
-    /// Whether the text of `key` must not be shown, logged or stored.
+    /// Whether the text of `key` must not be shown, logged or stored, wherever it has come from.
     #[inline]
     pub fn is_secret(&self, key: &str) -> bool {
-        self.secret_keys && !address::is_address(key)
+        self.secret_keys == Some(true) && !address::is_address(key)
     }
 
-    /// Whether no file override can match a key that is not an IP address.
-    pub fn overrides_only_addresses(&self) -> bool {
-        self.prefixes.is_empty() && self.exact.keys().all(|key| address::is_address(key))
+    /// Like [`Self::is_secret`], for a key that is known or suspected to be a credential.
+    #[inline]
+    pub fn hides_credential(&self, key: &str) -> bool {
+        self.secret_keys != Some(false) && !address::is_address(key)
     }
 
     /// The limits of all file overrides.

@@ -234,12 +234,13 @@ impl<'a> ValidPatch<'a> {
     /// through here. The caller must bound the length of `key`, because an error can quote it.
     ///
     /// # Errors
-    /// A message for the user, if the patch is invalid.
+    /// A message for the user, if the patch is invalid. It does not quote a key that `is_secret`.
     pub fn new(
         patch: &'a OverridePatch,
         policy_name: &str,
         policy: &'a Policy,
         key: &str,
+        is_secret: bool,
         ipv6_prefix: Ipv6Prefix,
     ) -> Result<Self, String> {
         if let Some(field) = patch.clear.iter().find(|field| field.is_in(&patch.set)) {
@@ -257,7 +258,7 @@ impl<'a> ValidPatch<'a> {
         // Clearing fields stores nothing, so a range or a prefix will do.
         let needs_single_key = !patch.set.is_empty() || KeyHash::matches(key.trim());
         if !patch.literal && needs_single_key {
-            require_single_key(policy_name, key, policy.is_secret(key), ipv6_prefix, limits)?;
+            require_single_key(policy_name, key, is_secret, ipv6_prefix, limits)?;
         }
         Ok(Self {
             patch,

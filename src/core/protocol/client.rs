@@ -337,14 +337,26 @@ pub struct CheckRequest<'a> {
     pub target: PolicyKey<'a>,
     /// A cost of 0 counts nothing.
     pub cost: u64,
+    /// Set by a node that has taken the key from a header or an Envoy entry whose name means a
+    /// credential. The key is then secret, unless its policy says otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_credential: bool,
 }
 extensible!(CheckRequest<'a>);
 
 impl<'a> CheckRequest<'a> {
+    /// A check of a key that its caller has named.
+    pub const fn new(target: PolicyKey<'a>, cost: u64) -> Self {
+        Self {
+            target,
+            cost,
+            is_credential: false,
+        }
+    }
+
     /// A check under a configured policy.
     pub const fn named(policy: &'a str, key: &'a str, cost: u64) -> Self {
-        let target = PolicyKey::named(policy, key);
-        Self { target, cost }
+        Self::new(PolicyKey::named(policy, key), cost)
     }
 }
 

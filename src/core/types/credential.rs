@@ -1,4 +1,5 @@
-//! Finds the credential in an `Authorization` header (RFC 9110, section 11.4).
+//! Recognizes the headers that hold a credential, and finds it in an `Authorization` header (RFC
+//! 9110, section 11.4).
 //!
 //! Applications accept many spellings of one credential, such as `Bearer abc` and `bearer   abc`.
 //! If each were a key of its own, a client could get a new budget for every request.
@@ -16,6 +17,44 @@ const DELIMITERS: [char; 3] = [',', ';', '"'];
 /// because they are not valid UTF-8.
 const ESCAPED_BLANKS: [&str; 2] = ["%85", "%A0"];
 
+/// The endings of the names that mean a credential. `key` alone is not among them, because of Envoy's
+/// `generic_key` and headers such as `Idempotency-Key`.
+const CREDENTIAL_NAMES: [&str; 28] = [
+    "accesskey",
+    "apikey",
+    "appkey",
+    "applicationkey",
+    "auth",
+    "authentication",
+    "authkey",
+    "authorization",
+    "bearer",
+    "clientkey",
+    "consumerkey",
+    "cookie",
+    "credential",
+    "credentials",
+    "functionskey",
+    "jwt",
+    "licensekey",
+    "passwd",
+    "password",
+    "privatekey",
+    "secret",
+    "secretkey",
+    "session",
+    "sessionid",
+    "sessionkey",
+    "subscriptionkey",
+    "token",
+    "userkey",
+];
+
+/// A client that has no credential yet sends one of these alone. Any other single word is a token.
+const COMMON_SCHEMES: [&str; 9] = [
+    "apikey", "api-key", "basic", "bearer", "digest", "dpop", "jwt", "oauth", "token",
+];
+
 /// Applications would disagree on which part of the value is the credential, so it has no key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
@@ -30,10 +69,15 @@ pub struct AmbiguousCredential;
 /// A value is an authorization if `name` ends in `authorization`, as a proxy's copy of the header
 /// should. Under any other name, it is one if its scheme is `Bearer`. Case is ignored in both.
 ///
+/// The result is empty if the value [lacks its credential](lacks_credential).
+///
 /// # Errors
 /// [`AmbiguousCredential`] if an authorization is anything but one token after an optional scheme.
 /// For example, one application takes `a` from `Bearer a b`, and another takes `b`.
 pub fn header_key<'v>(name: &str, value: &'v str) -> Result<&'v str, AmbiguousCredential> {
+    if lacks_credential(name, value) {
+        return Ok("");
+    }
     match Authorization::parse(name, value) {
         None => Ok(value),
         Some(authorization) if authorization.is_ambiguous() => Err(AmbiguousCredential),
@@ -41,8 +85,26 @@ pub fn header_key<'v>(name: &str, value: &'v str) -> Result<&'v str, AmbiguousCr
     }
 }
 
+/// Whether the header or descriptor entry `name` holds a credential, as `X-Api-Key` and `api_token`
+/// do. Only its ending matters, without case and punctuation.
+pub fn names_credential(name: &str) -> bool {
+    CREDENTIAL_NAMES.iter().any(|ending| {
+        let mut letters = name.bytes().rev().filter(u8::is_ascii_alphanumeric);
+        let is_next = |wanted| letters.next().map(|it| it.to_ascii_lowercase()) == Some(wanted);
+        ending.bytes().rev().all(is_next)
+    })
+}
+
+/// Whether `name` ends in `authorization`, but `value` is empty or only a scheme, such as `Bearer`.
+/// That stands for no header at all, or all anonymous clients would share one key.
+pub fn lacks_credential(name: &str, value: &str) -> bool {
+    let value = value.trim();
+    let is_value = |scheme: &&str| value.eq_ignore_ascii_case(scheme);
+    names_authorization(name) && (value.is_empty() || COMMON_SCHEMES.iter().any(is_value))
+}
+
 /// Whether the header or descriptor entry `name` is `Authorization`, or a proxy's copy of it.
-pub fn names_authorization(name: &str) -> bool {
+fn names_authorization(name: &str) -> bool {
     ends_with_ignore_case(name, "authorization")
 }
 
@@ -145,6 +207,47 @@ mod tests {
             ("authorization", "Bearer eyJ9.e30.YQ", "eyJ9.e30.YQ"),
         ] {
             assert_eq!(header_key(name, value), Ok(key), "{value}");
+        }
+    }
+
+    #[test]
+    fn a_name_means_a_credential_by_its_ending() {
+        for name in [
+            "Authorization",
+            "x-client-authorization",
+            "X-API-Key",
+            "apiKey",
+            "api_token",
+            "cookie",
+            "x-auth",
+            "Ocp-Apim-Subscription-Key",
+            "session_id",
+            "client_secret",
+        ] {
+            assert!(names_credential(name), "{name}");
+        }
+        for name in [
+            "",
+            "key",
+            "generic_key",
+            "idempotency-key",
+            "remote_address",
+            "x-user",
+            "author",
+            "token_type",
+            "tokens",
+            "plän",
+        ] {
+            assert!(!names_credential(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_scheme_alone_is_no_key() {
+        for name in ["Authorization", "x-client-authorization"] {
+            for value in ["Bearer", "bearer  ", "Basic", "Token", " "] {
+                assert_eq!(header_key(name, value), Ok(""), "{name}: {value}");
+            }
         }
     }
 

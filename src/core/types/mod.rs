@@ -38,7 +38,7 @@ pub use atomic_slot_set::AtomicSlotSet;
 pub use backoff::Backoff;
 pub use byte_reader::{ByteReader, MalformedBytes, put_varint};
 pub(crate) use credential::standard_spelling;
-pub use credential::{AmbiguousCredential, header_key, names_authorization};
+pub use credential::{AmbiguousCredential, header_key, lacks_credential, names_credential};
 pub use durability::DurabilityLevel;
 pub use escape::{escape, escape_key, escape_truncated};
 pub use grant::{Grant, GrantedPermits, RefundTag, ReservationId};

@@ -3,6 +3,7 @@
 //! The [`resolver`] hashes the key, and looks the policy up in the [`registry`] of configured
 //! policies or among the [`inline`] ones.
 
+pub(crate) mod credentials;
 pub(crate) mod inline;
 pub(crate) mod registry;
 pub(crate) mod resolver;

@@ -14,9 +14,12 @@ use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{KeyHash, RawKeyHash, Slot, validate_key};
 
 use crate::options::NodeInfo;
+use crate::policy::credentials::CredentialPolicies;
 use crate::policy::inline::InlinePolicies;
 use crate::policy::registry::{ActivePolicy, PolicyRegistry};
 use crate::state::quarantine::QuarantineManager;
+use crate::state::state_store::StateStore;
+use crate::storage::store::StoreError;
 use crate::table::KeyQuery;
 
 /// Finds policies, configured or inline, and hashes keys. It never reads a key's state.
@@ -24,6 +27,7 @@ use crate::table::KeyQuery;
 pub struct Resolver {
     policies: PolicyRegistry,
     inline: InlinePolicies,
+    credential_policies: CredentialPolicies,
     /// The [`Ipv6Prefix`] of the active policies.
     ipv6_prefix: AtomicU8,
     /// Whether the node has a data directory.
@@ -32,13 +36,18 @@ pub struct Resolver {
 
 impl Resolver {
     /// Creates a resolver that knows no policy until [`Self::activate`] is called.
-    pub(crate) fn new(info: &NodeInfo, quarantine: &Arc<QuarantineManager>) -> Self {
-        Self {
+    pub(crate) fn new(
+        info: &NodeInfo,
+        states: &Arc<StateStore>,
+        quarantine: &Arc<QuarantineManager>,
+    ) -> Result<Self, StoreError> {
+        Ok(Self {
             policies: PolicyRegistry::new(KeyHasher::new(&info.key_secret)),
             inline: InlinePolicies::new(Arc::clone(quarantine)),
+            credential_policies: CredentialPolicies::load(states)?,
             ipv6_prefix: AtomicU8::new(Ipv6Prefix::default().bits()),
             is_persistent: info.persistent,
-        }
+        })
     }
 
     /// Replaces the configured policies.
@@ -86,8 +95,8 @@ impl Resolver {
         Ok(hasher.key(&self.ipv6_prefix().group(target.key)))
     }
 
-    /// Returns the hash that is shown instead of the key of a request, unless its text may be
-    /// shown. The request need not be valid.
+    /// Returns the hash that is shown instead of the key of a command, unless its text may be
+    /// shown. The command need not be valid.
     pub fn shown_hash(&self, target: &PolicyKey<'_>) -> Option<KeyHash> {
         if target.is_by_hash()
             && let Ok(hash) = target.key.parse()
@@ -95,7 +104,7 @@ impl Resolver {
             return Some(hash);
         }
         let policies = self.policies.current();
-        let is_secret = policies.is_secret(&target.policy, target.key);
+        let is_secret = policies.is_secret(&target.policy, target.key, &self.credential_policies);
         let hasher = self.policies.hasher();
         (is_secret || KeyHash::matches(target.key))
             .then(|| hasher.show(hasher.key(&self.ipv6_prefix().group(target.key))))
@@ -221,12 +230,12 @@ impl Resolver {
         policy: &'a ActivePolicy,
         target: &PolicyKey<'a>,
     ) -> Result<KeyQuery<'a>, WireError> {
-        // Addresses are listed as text, so assume that a hash is not one, and has the policy's own
-        // limits. In case it is, `needs_text_to_convert` keeps its counts from being converted.
-        if target.is_by_hash() && !policy.policy.overrides_only_addresses() {
+        // Addresses are listed as text, so assume that a hash is in no range. In case it is,
+        // `needs_text_to_convert` keeps its counts from being converted.
+        if target.is_by_hash() && !policy.policy.prefixes.is_empty() {
             let reason = format!(
-                "policy `{}` has file overrides, so a key's limits depend on its text; name the \
-                 key by its text",
+                "policy `{}` has file overrides for prefixes, so a key's limits depend on its \
+                 text; name the key by its text",
                 policy.name
             );
             return Err(WireError::InvalidArgument { reason });
@@ -234,21 +243,38 @@ impl Resolver {
         self.query_ignoring_limits(policy, target)
     }
 
-    /// Like [`Self::command_query`], for a command that does not use the key's limits. It accepts a
-    /// hash under any policy, so the limits in the query may not be those of the key.
+    /// Like [`Self::command_query`], for a command that reports none of the key's limits. It accepts
+    /// a hash under any policy, so the limits in the query may not be those of the key.
     pub(crate) fn query_ignoring_limits<'a>(
         &self,
         policy: &'a ActivePolicy,
         target: &PolicyKey<'a>,
     ) -> Result<KeyQuery<'a>, WireError> {
         if !target.is_by_hash() {
-            return self.key_query(policy, target.key, 0);
+            let may_be_credential = self.credential_policies.contains(policy.configured_name());
+            return self.query(policy, target.key, 0, may_be_credential);
         }
         let hash = self.key_hash(target)?;
         let mut query = self.key_query(policy, target.key, 0)?;
         query.id = hash.state_id(policy.hash);
         query.name.hash = Some(self.policies.hasher().show(hash));
+        query.limits = policy.limits_for_hash(hash);
         Ok(query)
+    }
+
+    /// Like [`Self::key_query`], for a check. Blocks for a synced write if its key is the first
+    /// credential under its policy.
+    #[inline]
+    pub(crate) fn check_query<'a>(
+        &self,
+        policy: &'a ActivePolicy,
+        check: &CheckRequest<'a>,
+    ) -> Result<KeyQuery<'a>, WireError> {
+        // There is no bound on the names of inline policies.
+        if check.is_credential && !policy.is_inline {
+            self.credential_policies.insert(&policy.name);
+        }
+        self.query(policy, check.target.key, check.cost, check.is_credential)
     }
 
     /// Validates, groups and hashes `key`, and builds the table query for it.
@@ -259,12 +285,28 @@ impl Resolver {
         key: &'a str,
         cost: u64,
     ) -> Result<KeyQuery<'a>, WireError> {
+        self.query(policy, key, cost, false)
+    }
+
+    #[inline]
+    fn query<'a>(
+        &self,
+        policy: &'a ActivePolicy,
+        key: &'a str,
+        cost: u64,
+        is_credential: bool,
+    ) -> Result<KeyQuery<'a>, WireError> {
         validate_key(key)?;
         let ipv6_prefix = self.ipv6_prefix();
         let grouped = &*ipv6_prefix.group(key);
         let hasher = self.policies.hasher();
         let hash = hasher.key(grouped);
-        let shows_hash = policy.policy.is_secret(key) || KeyHash::matches(key);
+        let is_secret = if is_credential {
+            policy.policy.hides_credential(key)
+        } else {
+            policy.policy.is_secret(key)
+        };
+        let shows_hash = is_secret || KeyHash::matches(key);
         let name = KeyNameRef {
             policy: &policy.name,
             key,

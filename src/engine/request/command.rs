@@ -283,9 +283,7 @@ impl CommandHandler<'_> {
         claim: Claim,
         on_evicted: OnEvicted,
     ) -> Result<(PendingDecision, Claimed), NotExecuted> {
-        let query = self
-            .resolver
-            .key_query(policy, request.target.key, request.cost)?;
+        let query = self.resolver.check_query(policy, request)?;
         let context = self
             .checker
             .context(CheckMode::Consume, on_evicted)
@@ -341,7 +339,7 @@ impl CommandHandler<'_> {
         let target = &request.target;
         self.check_available(target)?;
         let policy = &*self.resolver.find_policy(&target.policy)?;
-        let query = self.resolver.key_query(policy, target.key, request.cost)?;
+        let query = self.resolver.check_query(policy, request)?;
         let applied = self.keys.with_loaded_key(query, on_evicted, key::charge)?;
         // Some waiters may no longer be able to get their turn in time.
         self.waiters.wake(query.id);
@@ -460,7 +458,7 @@ impl CommandHandler<'_> {
         on_evicted: OnEvicted,
     ) -> Result<PendingResponse, NotExecuted> {
         let policy = self.policy_for_override(target, value)?;
-        let query = self.resolver.command_query(&policy, target)?;
+        let query = self.resolver.query_ignoring_limits(&policy, target)?;
         let change = LayerChange::Set(value);
         let (replaced, barrier) = self.keys.change_override(query, change, on_evicted)?;
         self.waiters.wake(query.id);
@@ -479,7 +477,7 @@ impl CommandHandler<'_> {
         on_evicted: OnEvicted,
     ) -> Result<PendingResponse, NotExecuted> {
         let policy = self.policy_for_override(target, patch.value())?;
-        let query = self.resolver.command_query(&policy, target)?;
+        let query = self.resolver.query_ignoring_limits(&policy, target)?;
         let by_hash = target.is_by_hash().then(|| patch.clone().literal(true));
         let patch = by_hash.as_ref().unwrap_or(patch);
         let (mut change, barrier) = self.keys.patch_override(query, patch, on_evicted)?;
@@ -525,7 +523,7 @@ impl CommandHandler<'_> {
             policies.new_inline(name, Policy::new(Limits::UNLIMITED))
         });
 
-        let query = self.resolver.command_query(&policy, target)?;
+        let query = self.resolver.query_ignoring_limits(&policy, target)?;
         let change = LayerChange::Lift(layer);
         let (lifted, barrier) = self.keys.change_override(query, change, on_evicted)?;
         // With neither a policy nor an override, the policy's name is probably misspelt.

@@ -10,7 +10,7 @@ use ratelimit_core::policy::{
     ValidPatch,
 };
 use ratelimit_core::protocol::error::{Outage, WireError};
-use ratelimit_core::types::{HumanDuration, Slot, SlotTime};
+use ratelimit_core::types::{HumanDuration, KeyHash, Slot, SlotTime};
 
 use crate::request::check::{Checker, OnEvicted};
 use crate::response::{CommitBarrier, NO_QUORUM, OUTAGE_RETRY_MS};
@@ -283,8 +283,16 @@ impl KeyAccess {
         patch: &'p OverridePatch,
     ) -> Result<ValidPatch<'p>, NotExecuted> {
         let name = query.name;
-        let valid = ValidPatch::new(patch, name.policy, query.policy, name.key, name.ipv6_prefix)
-            .map_err(|reason| WireError::InvalidArgument { reason })?;
+        let is_secret = name.hash.is_some() && !KeyHash::matches(name.key);
+        let valid = ValidPatch::new(
+            patch,
+            name.policy,
+            query.policy,
+            name.key,
+            is_secret,
+            name.ipv6_prefix,
+        )
+        .map_err(|reason| WireError::InvalidArgument { reason })?;
         if !name.to_name().is_storable() {
             let reason = format!(
                 "an override needs a policy name of at most {MAX_POLICY_NAME_BYTES} bytes; \

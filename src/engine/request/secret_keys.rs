@@ -1,4 +1,4 @@
-//! Replaces the text that was stored before a policy got `secret_keys`.
+//! Replaces the text that was stored before all keys of a policy became secret.
 //!
 //! Using a key does that too, but a key with an override may never be used again.
 
@@ -15,8 +15,10 @@ use crate::table::{IndexQuery, Property, RowStore as _, SlotReader, key};
 /// Stores the hash instead of the text of each secret key in `slot`. Blocks if there are any.
 pub(crate) fn conceal_slot(engine: &Engine, slot: Slot) -> Result<(), NotExecuted> {
     let policies = engine.policies().current();
-    for policy in policies.all().filter(|active| active.policy.secret_keys) {
-        conceal_keys(engine, slot, policy)?;
+    for policy in policies.all() {
+        if policy.policy.secret_keys == Some(true) {
+            conceal_keys(engine, slot, policy)?;
+        }
     }
     Ok(())
 }

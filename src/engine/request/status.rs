@@ -102,6 +102,6 @@ pub(crate) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
         max_ttl_ms: max_ttl.and_then(to_ms),
         store_keys: *store_keys,
         max_keys: *max_keys,
-        secret_keys: *secret_keys,
+        secret_keys: *secret_keys == Some(true),
     }
 }

@@ -197,7 +197,7 @@ async fn an_inline_policy_is_looked_up_by_its_full_name_and_an_unknown_one_is_an
         limits: vec![RawLimit::window(1, 3_600_000)],
     };
     let target = PolicyKey { policy, key: "bob" };
-    let requests = vec![CheckRequest { target, cost: 1 }; 2];
+    let requests = vec![CheckRequest::new(target, 1); 2];
     decide(&engine, &requests, CheckMode::Consume);
     let expected = ["1 over the limit 1/hour"];
     assert_eq!(recorded(&engine, "redis/throttle", "bob"), expected);

@@ -398,7 +398,7 @@ async fn the_text_of_an_evicted_key_is_replaced_once_it_is_secret() {
     set(&engine, "plan", "token", KeyOverride::blocked());
     evict_all(&engine).await;
     let mut secret = policy_set(false);
-    secret.policies.get_mut("plan").unwrap().secret_keys = true;
+    secret.policies.get_mut("plan").unwrap().secret_keys = Some(true);
     engine.activate_policies(&secret).unwrap();
     let hashes = overrides(&engine, None, None);
     assert!(hashes[0].starts_with("hash:"));

@@ -117,16 +117,21 @@ pub(super) async fn read_message<T>(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct GrpcCheck {
     target: OwnedTarget,
+    is_credential: bool,
     /// Permits to consume, to charge or to refund.
     cost: u64,
 }
 
 impl GrpcCheck {
     /// A key that is too long is replaced by its hash.
-    pub(super) fn new(policy: PolicyRef<'_>, key: &str, cost: u64) -> Self {
+    pub(super) fn new(policy: PolicyRef<'_>, key: &str, cost: u64, is_credential: bool) -> Self {
         let key = &shorten(key.into());
         let target = OwnedTarget::new(&PolicyKey { policy, key });
-        Self { target, cost }
+        Self {
+            target,
+            is_credential,
+            cost,
+        }
     }
 
     pub(super) fn policy_name(&self) -> &str {
@@ -149,6 +154,7 @@ impl GrpcCheck {
         CheckRequest {
             target: self.target.get(),
             cost,
+            is_credential: self.is_credential,
         }
     }
 

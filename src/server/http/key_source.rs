@@ -2,22 +2,14 @@
 
 use std::borrow::Cow;
 use std::net::IpAddr;
-use std::sync::Arc;
-use std::time::Duration;
 
 use http::header::FORWARDED;
 use http::{HeaderMap, HeaderName, StatusCode};
-use ratelimit_core::policy::MAX_POLICY_NAME_BYTES;
-use ratelimit_core::policy::address::{is_address, parse_address};
-use ratelimit_core::protocol::client::PolicyKey;
-use ratelimit_core::runtime::containment::Mutex;
-use ratelimit_core::telemetry::LogThrottle;
-use ratelimit_core::types::{KeyFrom, MonoTime, header_key, names_authorization};
-use ratelimit_engine::clock::mono_now;
+use ratelimit_core::policy::address::parse_address;
+use ratelimit_core::types::{KeyFrom, header_key, names_credential};
 
 use super::problem::{ApiError, Problem};
-use super::request::{HeaderLookup as _, bad_request, truncate};
-use crate::dispatch::Dispatcher;
+use super::request::{HeaderLookup as _, bad_request};
 use crate::frontend::long_key::{escape_invalid_utf8, shorten};
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -25,7 +17,23 @@ const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 /// Starts a key of the form `header:NAME:VALUE`.
 const QUALIFIED_PREFIX: &str = "header:";
 
-const EXPOSURE_WARNING_INTERVAL: Duration = Duration::from_secs(10 * 60);
+/// The key of a check.
+#[derive(Debug)]
+pub(super) struct CheckKey<'a> {
+    pub(super) text: Cow<'a, str>,
+    /// Whether it comes from a header whose name means a credential.
+    pub(super) is_credential: bool,
+}
+
+impl<'a> CheckKey<'a> {
+    /// A key that the caller has named, or an address.
+    pub(super) const fn plain(text: Cow<'a, str>) -> Self {
+        Self {
+            text,
+            is_credential: false,
+        }
+    }
+}
 
 /// Takes the key from the first source that a request has.
 #[derive(Debug, Clone)]
@@ -33,8 +41,6 @@ pub(super) struct KeySource {
     sources: Vec<KeyOrigin>,
     trusted_proxies: usize,
     deny_status: StatusCode,
-    /// Set if one of the sources is an authorization.
-    exposure_log: Option<Arc<Mutex<LogThrottle>>>,
 }
 
 #[derive(Debug, Clone)]
@@ -64,36 +70,11 @@ impl KeySource {
             KeyFrom::ClientAddress => Ok(KeyOrigin::XForwardedFor),
             KeyFrom::Forwarded => Ok(KeyOrigin::Forwarded),
         });
-        let has_credentials = key_from
-            .iter()
-            .any(|source| matches!(source, KeyFrom::Header(name) if names_authorization(name)));
-        let throttle = LogThrottle::new(EXPOSURE_WARNING_INTERVAL);
         Ok(Self {
             sources: sources.collect::<Result<_, _>>()?,
             trusted_proxies,
             deny_status,
-            exposure_log: has_credentials.then(|| Arc::new(Mutex::new(throttle))),
         })
-    }
-
-    /// Warns if credentials are the keys of a policy without `secret_keys`. That cannot be known at
-    /// start-up, because the proxy chooses the policy.
-    pub(super) fn warn_if_exposed(&self, dispatcher: &Dispatcher, policy: &str, key: &str) {
-        let Some(log) = &self.exposure_log else {
-            return;
-        };
-        let target = PolicyKey::named(policy, key);
-        if is_address(key) || dispatcher.policies(|it| it.shown_hash(&target)).is_some() {
-            return;
-        }
-        let now = mono_now().since(MonoTime::from_ns(0));
-        if log.lock().check(now).is_some() {
-            tracing::warn!(
-                policy = truncate(policy, MAX_POLICY_NAME_BYTES),
-                "keys come from the Authorization header, so credentials are shown, logged and \
-                 stored; set `secret_keys = true` in the policy"
-            );
-        }
     }
 
     /// Whether every request must specify its key.
@@ -101,20 +82,28 @@ impl KeySource {
         self.sources.is_empty()
     }
 
+    /// An ambiguous credential is taken as it is if the check's policy `is_shadow`, which must deny
+    /// nobody.
+    ///
     /// # Errors
     /// Fails if the request has none of the sources, or if the first that it has is invalid.
     pub(super) fn extract<'a>(
         &self,
         headers: &'a HeaderMap,
         remote: IpAddr,
-    ) -> Result<Cow<'a, str>, ApiError> {
+        is_shadow: impl Fn() -> bool,
+    ) -> Result<CheckKey<'a>, ApiError> {
         for (index, source) in self.sources.iter().enumerate() {
             let address = match source {
                 KeyOrigin::Header(name) => {
-                    match header_value(headers, name).map_err(|e| self.blame_client(e))? {
-                        Some(value) => return Ok(shorten(self.qualify(index, name, value))),
-                        None => continue,
-                    }
+                    let value = header_value(headers, name, &is_shadow);
+                    let Some(value) = value.map_err(|error| self.blame_client(error))? else {
+                        continue;
+                    };
+                    return Ok(CheckKey {
+                        text: shorten(self.qualify(index, name, value)),
+                        is_credential: names_credential(name.as_str()),
+                    });
                 }
                 KeyOrigin::AddressHeader(name) => last_entry(headers, name, 1, parse_address)?,
                 KeyOrigin::Peer => Some(remote),
@@ -129,7 +118,7 @@ impl KeySource {
                 }
             };
             if let Some(address) = address {
-                return Ok(address.to_canonical().to_string().into());
+                return Ok(CheckKey::plain(address.to_canonical().to_string().into()));
             }
         }
         Err(self.missing_key())
@@ -193,24 +182,27 @@ impl KeySource {
     }
 }
 
-/// Returns the part of a header that is counted, or `None` if the header is absent or empty. The
-/// header may occur only once.
+/// Returns the part of a header that is counted, or `None` if the header is absent or has nothing to
+/// count. The header may occur only once.
 fn header_value<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
+    is_shadow: impl Fn() -> bool,
 ) -> Result<Option<Cow<'a, str>>, ApiError> {
     let mut values = headers.lines(name);
     let value = values.next().unwrap_or_default().trim_ascii();
     if values.next().is_some() {
         return Err(bad_request(format!("duplicate key header {name}")));
     }
-    let invalid = |error| bad_request(format!("invalid key header {name}: {error}"));
-    let key: Cow<'_, str> = match escape_invalid_utf8(value) {
-        Cow::Borrowed(value) => header_key(name.as_str(), value).map_err(invalid)?.into(),
-        Cow::Owned(value) => {
-            let key = header_key(name.as_str(), &value).map_err(invalid)?;
-            key.to_owned().into()
-        }
+    let text = escape_invalid_utf8(value);
+    let counted = match &text {
+        Cow::Borrowed(text) => header_key(name.as_str(), text).map(Cow::Borrowed),
+        Cow::Owned(text) => header_key(name.as_str(), text).map(|key| key.to_owned().into()),
+    };
+    let key = match counted {
+        Ok(key) => key,
+        Err(_) if is_shadow() => text,
+        Err(error) => return Err(bad_request(format!("invalid key header {name}: {error}"))),
     };
     Ok(Some(key).filter(|key| !key.is_empty()))
 }
@@ -294,8 +286,9 @@ mod tests {
             map.append(header_name, HeaderValue::from_bytes(value).unwrap());
         }
         let remote = PEER.parse().unwrap();
-        let key = source.extract(&map, remote);
-        key.map(Cow::into_owned).map_err(|error| error.problem())
+        let key = source.extract(&map, remote, || false);
+        key.map(|key| key.text.into_owned())
+            .map_err(|error| error.problem())
     }
 
     fn assert_addresses(

@@ -437,7 +437,7 @@ fn write_envoy(out: &mut MetricWriter<'_>, envoy: &EnvoyCounters) -> fmt::Result
     out.counter("ratelimit_grpc_errors", envoy.failures.errors(),
         "Envoy calls that ended in an error, after which the caller may have failed open.")?;
     out.counter("ratelimit_envoy_unknown_domain_requests", envoy.unknown_domains(),
-        "Envoy requests for a domain without rules. They are allowed.")?;
+        "Envoy requests for a domain without rules. They are refused.")?;
     out.counter("ratelimit_envoy_unmatched_descriptors", envoy.unmatched_descriptors(),
         "Envoy descriptors that match no rule of their domain. They are allowed.")?;
     out.counter("ratelimit_envoy_blocked_descriptors", envoy.blocked_descriptors(),

@@ -263,15 +263,17 @@ impl<'a> Pipeline<'a> {
     pub(super) fn checks(&self) -> Vec<CheckRequest<'_>> {
         self.checks
             .iter()
-            .map(|check| CheckRequest {
-                target: PolicyKey {
-                    policy: match check.policy {
-                        CheckPolicy::Named(name) => PolicyRef::Named(name),
-                        CheckPolicy::Throttle(throttle) => throttle.policy(),
+            .map(|check| {
+                CheckRequest::new(
+                    PolicyKey {
+                        policy: match check.policy {
+                            CheckPolicy::Named(name) => PolicyRef::Named(name),
+                            CheckPolicy::Throttle(throttle) => throttle.policy(),
+                        },
+                        key: check.key,
                     },
-                    key: check.key,
-                },
-                cost: check.cost,
+                    check.cost,
+                )
             })
             .collect()
     }

@@ -156,7 +156,7 @@ fn operations() -> Vec<(Right, Vec<Call>)> {
             Redis("RATELIMIT api k"),
         ]),
         (Client, vec![
-            Quic(Body::Check(vec![CheckRequest { target: inline(), cost: 1 }])),
+            Quic(Body::Check(vec![CheckRequest::new(inline(), 1)])),
             Http("GET /v1/check/throttle?key=k&limit=1000/min", ""),
             Redis("CL.THROTTLE k 1000 1000 60"),
         ]),

@@ -252,10 +252,7 @@ async fn client_may_not_use_the_inline_policies_of_other_frontends() {
         policy: PolicyRef::with_unknown_limits(Namespace::Http, "login"),
         key: "k",
     };
-    let foreign = CheckRequest {
-        target: target.clone(),
-        cost: 1,
-    };
+    let foreign = CheckRequest::new(target.clone(), 1);
     for body in [
         RequestBody::Check(vec![single_check("free", "k"), foreign.clone()]),
         RequestBody::Peek(vec![foreign]),
@@ -420,16 +417,18 @@ async fn long_error_texts_are_dropped_if_the_response_would_not_fit() {
     };
     node.backend
         .script("a-long-inline-policy-name", Script::Fail(invalid));
-    let refused = |name| CheckRequest {
-        target: PolicyKey {
-            policy: PolicyRef::Inline {
-                namespace: Namespace::Native,
-                name,
-                limits: vec![],
+    let refused = |name| {
+        CheckRequest::new(
+            PolicyKey {
+                policy: PolicyRef::Inline {
+                    namespace: Namespace::Native,
+                    name,
+                    limits: vec![],
+                },
+                key: "",
             },
-            key: "",
-        },
-        cost: 1,
+            1,
+        )
     };
     for (checks, has_text) in [(2, true), (1000, false)] {
         let mut checks = vec![refused("a-long-inline-policy-name"); checks];

@@ -1,4 +1,5 @@
-//! The text of a secret key is never shown, logged or stored, and that of any key can be erased.
+//! Credentials as keys. The text of a secret key is never shown, logged or stored, and that of any
+//! key can be erased.
 
 use std::fs;
 use std::path::Path;
@@ -18,19 +19,27 @@ const MARK: &str = "sk-live-MARKED";
 const ADMIN_TOKEN: &str = "token-of-the-admin";
 const CLIENT_TOKEN: &str = "token-of-the-client";
 
-const PLAIN: &str = r#"
+const ENVOY: &str = r#"
 [[envoy]]
 domain = "edge"
 rule = [{ match = [{ key = "authorization" }], policy = "api" }]
+"#;
 
+const API: &str = r#"
 [policy.api]
 limit = "4/hour"
 block_for = "1hour"
 store_keys = true
 "#;
 
+const LIMITED: [u16; 5] = [200, 200, 200, 200, 429];
+
 fn secret_policies() -> String {
-    format!("{PLAIN}secret_keys = true\n")
+    format!("{ENVOY}{API}secret_keys = true\n")
+}
+
+fn readable_policies() -> String {
+    format!("{ENVOY}{API}secret_keys = false\n")
 }
 
 /// A cluster that follows the recipe "By the Authorization header", and limits other clients by
@@ -72,6 +81,32 @@ impl Deployment {
         let proxy = format!("Authorization: Bearer {CLIENT_TOKEN}");
         let user = format!("X-Client-Authorization: Bearer {credential}");
         get(self.cluster.http(0), "/v1/check/api", &[&proxy, &user]).status
+    }
+
+    /// Sends an Envoy request whose only entry is `authorization`, and returns the status.
+    fn check_by_envoy(&self, authorization: &str) -> u16 {
+        let entry = json!({"key": "authorization", "value": authorization});
+        let request = json!({"domain": "edge", "descriptors": [{"entries": [entry]}]});
+        self.http(0, CLIENT_TOKEN, "POST /json", &request.to_string())
+            .status
+    }
+
+    /// Sends a request as the proxy of a client at `address` does, and returns the status.
+    fn proxy(
+        &self,
+        node: usize,
+        start: &str,
+        body: &str,
+        address: &str,
+        authorization: &str,
+    ) -> u16 {
+        let headers = [
+            &format!("Authorization: Bearer {CLIENT_TOKEN}"),
+            &format!("X-Forwarded-For: {address}"),
+            &format!("X-Client-Authorization: {authorization}"),
+            "Content-Type: application/json",
+        ];
+        send(self.cluster.http(node), start, &headers, body).status
     }
 
     /// Like [`Self::check`], for a client without a credential.
@@ -169,7 +204,8 @@ async fn exceed_through_every_port(test: &Deployment) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
 async fn a_marked_secret_is_in_no_response_log_metric_or_file() {
-    let mut test = Deployment::start(3, &secret_policies()).await;
+    // The Envoy rule alone makes the keys secret.
+    let mut test = Deployment::start(3, &format!("{ENVOY}{API}")).await;
     exceed_through_every_port(&test).await;
     let hash = test.listed_key();
     let export = test.file("export");
@@ -235,7 +271,7 @@ async fn a_marked_secret_is_in_no_response_log_metric_or_file() {
         assert_eq!(test.http(node, ADMIN_TOKEN, "GET /metrics", "").status, 200);
         let log = test.cluster.node(node).log();
         log.wait_for(&hash).unwrap();
-        assert!(!log.contains(MARK) && !log.contains("secret_keys = true"));
+        assert!(!log.contains(MARK));
     }
     for node in 0..3 {
         test.cluster.kill(node);
@@ -246,20 +282,13 @@ async fn a_marked_secret_is_in_no_response_log_metric_or_file() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
-async fn following_the_warning_hides_stored_keys_and_keeps_counts_and_blocks() {
-    let test = Deployment::start(1, PLAIN).await;
-    assert_eq!(
-        [(); 5].map(|()| test.check(MARK)),
-        [200, 200, 200, 200, 429]
-    );
+async fn keys_that_become_secret_are_hidden_and_keep_their_counts_and_blocks() {
+    let test = Deployment::start(1, &readable_policies()).await;
+    assert_eq!([(); 5].map(|()| test.check(MARK)), LIMITED);
     assert!(test.backup_contains(MARK));
-    let log = test.cluster.node(0).log();
-    assert!(log.contains("this rule's keys are credentials"));
-    log.wait_for("keys come from the Authorization header")
-        .unwrap();
 
     let policies = test.file("limits.toml");
-    fs::write(&policies, secret_policies()).unwrap();
+    fs::write(&policies, format!("{ENVOY}{API}")).unwrap();
     test.ctl(&format!("policy apply {policies} --yes"), 0);
     let hash = test.listed_key();
     assert!(!test.backup_contains(MARK));
@@ -335,7 +364,6 @@ async fn a_listed_hash_is_refused_as_the_text_of_a_key_unless_it_is_literal() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
 async fn addresses_stay_readable_and_can_have_ranges() {
-    const LIMITED: [u16; 5] = [200, 200, 200, 200, 429];
     let exempting = secret_policies() + "[policy.api.override]\n'10.0.0.0/8' = 'unlimited'\n";
     let test = Deployment::start(1, &exempting).await;
 
@@ -369,7 +397,6 @@ async fn addresses_stay_readable_and_can_have_ranges() {
     test.ctl(&format!("usage api --key-hash {hash} --set 1=3"), 0);
     test.ctl(&format!("unblock api --key-hash {hash}"), 0);
     assert_eq!([(); 2].map(|()| test.check(MARK)), [200, 429]);
-    assert!(!test.cluster.node(0).log().contains("keys come from"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -425,7 +452,11 @@ fn hashes_are_not_imported_into_a_cluster_with_another_secret() {
 #[ignore = "takes long (tools/test --all)"]
 async fn a_reset_erases_the_text_of_a_key_unless_an_override_needs_it() {
     let limits = "limits = ['4/hour', '1/day burst 9', '99/calendar-month']";
-    let test = Deployment::start(1, &PLAIN.replace("limit = \"4/hour\"", limits)).await;
+    let test = Deployment::start(
+        1,
+        &readable_policies().replace("limit = \"4/hour\"", limits),
+    )
+    .await;
     let erased = "erased@example.com";
     let kept = "kept@example.com";
     test.ctl(&format!("override set api {kept} --limit 9/hour"), 0);
@@ -503,4 +534,171 @@ async fn a_limit_from_envoy_keeps_the_secrets_of_its_rule() {
         "{listing}"
     );
     assert!(!test.backup_contains(MARK));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn a_credential_from_a_header_is_secret_by_default_at_its_owner_too() {
+    let mut test = Deployment::start(3, &format!("{API}[policy.users]\nlimit = '1/hour'")).await;
+    let checks = r#"{"checks": [{"policy": "api"}]}"#;
+    let batch = format!(r#"{{"requests": [{checks}]}}"#);
+    let ways = [
+        ("GET /v1/check/api", ""),
+        ("GET /v1/check/api?wait_ms=1", ""),
+        ("POST /v1/check", checks),
+        ("POST /v1/batch", &batch),
+        ("POST /v1/reservations", checks),
+        ("POST /v1/charge", checks),
+    ];
+    // Two of the nodes have to forward each key.
+    for (way, (start, body)) in ways.into_iter().enumerate() {
+        for node in 0..3 {
+            let authorization = format!("Bearer {MARK}-{way}-{node}");
+            for _ in 0..5 {
+                let status = test.proxy(node, start, body, "192.0.2.1", &authorization);
+                assert!([200, 201, 429].contains(&status), "{start}: {status}");
+            }
+        }
+    }
+    let listed = test.read("/v1/usage?policy=api");
+    assert_eq!(listed["keys"].as_array().unwrap().len(), 3 * ways.len());
+    assert!(test.read("/v1/hot-keys")["denied"][0].is_object());
+    assert!(test.read("/v1/overrides")["overrides"][0].is_object());
+
+    // An admin names a key that has been checked, and one that has not.
+    for key in [format!("{MARK}-0-0"), format!("{MARK}-new")] {
+        for command in ["override set --limit 9/hour", "block", "inspect", "reset"] {
+            test.ctl(&format!("{command} api {key}"), 0);
+        }
+        assert_eq!(test.check(&key), 429);
+    }
+    test.ctl(&format!("block api {MARK}*"), 4);
+
+    // A caller that names the same key does not reveal what is stored, and its own keys are readable.
+    let check_named = |key: &str| {
+        let start = format!("GET /v1/check/api?key={key}");
+        test.http(0, CLIENT_TOKEN, &start, "").status
+    };
+    test.ctl(&format!("unblock api {MARK}-new"), 0);
+    assert_eq!(check_named(&format!("{MARK}-new")), 200);
+    assert_eq!([(); 5].map(|()| check_named("alice")), LIMITED);
+    test.ctl("block users bob", 0);
+    let listing = test.ctl("override list", 0);
+    assert!(
+        listing.contains("alice") && listing.contains("bob"),
+        "{listing}"
+    );
+    assert!(test.ctl("debug hot", 0).contains("alice"));
+
+    assert!(!test.backup_contains(MARK));
+    for node in 0..3 {
+        assert!(!test.cluster.node(node).log().contains(MARK));
+        test.cluster.kill(node);
+        assert!(!contains(&test.cluster.data(node), MARK));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn a_node_remembers_after_a_restart_which_policy_has_credentials() {
+    let mut test = Deployment::start(1, API).await;
+    assert_eq!(test.check("another"), 200);
+    test.cluster.kill(0);
+    test.cluster.restart(0);
+    test.cluster.wait_balanced().await;
+
+    test.ctl(&format!("block api {MARK}"), 0);
+    test.ctl("override list", 0);
+    test.cluster.node_mut(0).stop();
+    assert!(!test.cluster.node(0).log().wait_for_end().contains(MARK));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn a_check_hides_the_text_that_an_admin_has_stored_before() {
+    let test = Deployment::start(1, API).await;
+    for (command, key) in [
+        ("block", "blocked"),
+        ("override set --limit 1/hour", "limited"),
+    ] {
+        let line = format!("{command} api {MARK}-{key}");
+        let (code, _) = test.cluster.ctl(0, &line.split(' ').collect::<Vec<_>>());
+        assert_eq!(code, Some(0));
+    }
+    assert!(test.backup_contains(MARK));
+
+    assert_eq!(test.check(&format!("{MARK}-blocked")), 429);
+    assert_eq!(
+        [(); 2].map(|()| test.check(&format!("{MARK}-limited"))),
+        [200, 429]
+    );
+    assert!(!test.backup_contains(MARK));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn file_overrides_apply_to_secret_keys_and_a_listed_hash_can_be_used() {
+    for (pattern, usage_code) in [("sk-gold-1", 0), ("sk-gold-*", 4)] {
+        let policies = format!("{ENVOY}{API}override.'{pattern}' = '2/hour'");
+        let test = Deployment::start(1, &policies).await;
+        let check = || test.check_by_envoy("Bearer sk-gold-1");
+        assert_eq!([(); 3].map(|()| check()), [200, 200, 429]);
+        let hash = test.listed_key();
+        assert!(KeyHash::matches(&hash), "{hash}");
+
+        // A hash does not say whether its key has a prefix.
+        let usage = test.ctl(&format!("usage api --key-hash {hash}"), usage_code);
+        assert_eq!(usage.contains("2/hour"), usage_code == 0, "{usage}");
+
+        let export = test.file("export");
+        test.ctl(&format!("unblock api --key-hash {hash}"), 0);
+        test.ctl(
+            &format!("override set api --key-hash {hash} --limit 3/hour"),
+            0,
+        );
+        test.ctl(&format!("override export {export}"), 0);
+        test.ctl(
+            &format!("override delete api --key-hash {hash} --layer permanent"),
+            0,
+        );
+        test.ctl(&format!("override import {export}"), 0);
+        assert_eq!([(); 2].map(|()| check()), [200, 429]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn a_scheme_without_a_credential_counts_as_no_header() {
+    let test = Deployment::start(1, &format!("{ENVOY}{API}")).await;
+    for (address, scheme) in [
+        ("192.0.2.1", "Bearer"),
+        ("192.0.2.2", "Bearer"),
+        ("192.0.2.3", "basic"),
+    ] {
+        let check = || test.proxy(0, "GET /v1/check/api", "", address, scheme);
+        assert_eq!([(); 5].map(|()| check()), LIMITED, "{address}");
+        assert_eq!(test.check_from(address), 429);
+    }
+    assert_eq!([(); 5].map(|()| test.check_by_envoy("Bearer")), [200; 5]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn only_an_enforced_policy_refuses_an_ambiguous_credential() {
+    for (shadow, by_envoy, by_proxy) in [(true, 200, 200), (false, 429, 400)] {
+        let test = Deployment::start(1, &format!("{ENVOY}{API}shadow = {shadow}")).await;
+        for value in [
+            format!("Token token=\"{MARK}\""),
+            format!("AWS4-HMAC-SHA256 Credential={MARK}/20300101, Signature=5c0e"),
+            format!("Digest username=\"{MARK}\", nonce=\"5c0e\""),
+        ] {
+            for _ in 0..3 {
+                assert_eq!(test.check_by_envoy(&value), by_envoy, "{value}");
+                let status = test.proxy(0, "GET /v1/check/api", "", "192.0.2.1", &value);
+                assert_eq!(status, by_proxy, "{value}");
+            }
+        }
+        let hot = test.read("/v1/hot-keys");
+        assert_eq!(hot["shadow_denied"][0].is_object(), shadow, "{hot}");
+    }
 }

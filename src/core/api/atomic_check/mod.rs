@@ -505,6 +505,7 @@ impl<E: BackendError> AtomicCheck<E> {
                 parts.push(new);
                 continue;
             };
+            parts[part].is_credential |= new.is_credential;
             if parts[part].target != new.target {
                 // The shorter window would erase the history that the longer one needs.
                 let error = WireError::InvalidInlineLimit {

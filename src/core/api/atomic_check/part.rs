@@ -17,6 +17,7 @@ use crate::types::Grant;
 pub(super) struct Part<E> {
     pub(super) target: OwnedTarget,
     pub(super) cost: u64,
+    pub(super) is_credential: bool,
     /// `None` for a plain check.
     pub(super) reservation: Option<ReservationTerms>,
     /// The reservation to make if the key has a concurrency limit, for a part whose cost is final.
@@ -60,6 +61,7 @@ impl<E: BackendError> Part<E> {
         Self {
             target: OwnedTarget::new(&check.target),
             cost: check.cost,
+            is_credential: check.is_credential,
             reservation: None,
             permit: None,
             is_hinted: false,
@@ -75,6 +77,7 @@ impl<E: BackendError> Part<E> {
         CheckRequest {
             target: self.target.get(),
             cost: self.cost,
+            is_credential: self.is_credential,
         }
     }
 

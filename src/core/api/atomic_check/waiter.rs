@@ -29,6 +29,7 @@ use super::{AtomicCall, AtomicCheck};
 use crate::api::backend::{BackendError, SharedBackend, send};
 use crate::api::handle::ReservationHandle;
 use crate::api::outcome::AtomicOutcome;
+use crate::api::target::OwnedCheck;
 use crate::protocol::call;
 use crate::protocol::client::{CheckRequest, MAX_WAIT_MS, WaitContext, WaitRequest, WaiterKind};
 use crate::types::Backoff;
@@ -272,17 +273,12 @@ impl<E: BackendError> WaitingCall<E> {
 
     fn send_placeholder(&self, part: &Part<E>, duration: Duration) -> Placeholder {
         let backend = Arc::clone(&self.call.backend);
-        let target = part.target.clone();
-        let cost = part.cost;
+        let check = OwnedCheck::new(&part.request());
         let waited = self.waited().saturating_sub(PLACEHOLDER_LAG);
         let timeout = self.call.timeout;
         let (sender, dropped) = oneshot::channel();
         self.call.backend.spawn(Box::pin(async move {
-            let check = CheckRequest {
-                target: target.get(),
-                cost,
-            };
-            let call = call::key::keep_place(check, waited, duration);
+            let call = call::key::keep_place(check.get(), waited, duration);
             // If the request fails, the call only loses its place.
             select(dropped, pin!(send(&*backend, call, timeout))).await;
         }));

@@ -7,7 +7,7 @@ use wildmatch::WildMatchPattern;
 
 use super::template::{KeyTemplate, join_values};
 use crate::policy::address::{AddressRange, RangeError, is_range_syntax};
-use crate::types::standard_spelling;
+use crate::types::{names_credential, standard_spelling};
 
 /// A condition on the value of a descriptor entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -145,6 +145,20 @@ impl DescriptorRule {
             hits: Hits::Usage,
             allow_refunds: false,
         }
+    }
+
+    /// Whether the value of an entry with this `name` goes into the key.
+    pub fn has_in_key(&self, name: &str) -> bool {
+        match &self.action {
+            RuleAction::Limit { key, .. } => key.as_ref().is_none_or(|key| key.uses_entry(name)),
+            RuleAction::Unlimited | RuleAction::Blocked => false,
+        }
+    }
+
+    /// Whether its keys contain an entry whose name means a credential.
+    pub fn counts_credentials(&self) -> bool {
+        let mut names = self.entries.iter().map(|entry| entry.key.as_str());
+        names.any(|name| names_credential(name) && self.has_in_key(name))
     }
 
     /// Builds the key for a matching descriptor. Returns `None` if the action counts nothing.

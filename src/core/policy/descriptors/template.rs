@@ -107,6 +107,12 @@ impl KeyTemplate {
         })
     }
 
+    /// Whether it has a placeholder for an entry with this `name`.
+    pub(super) fn uses_entry(&self, name: &str) -> bool {
+        let is_placeholder = |it: &Segment| matches!(it, Segment::Value { key, .. } if key == name);
+        self.segments.iter().any(is_placeholder)
+    }
+
     /// Builds the key for a descriptor. It is never empty, but may exceed the maximum key length.
     pub fn render(&self, entries: &[(&str, &str)]) -> String {
         let mut out = String::new();

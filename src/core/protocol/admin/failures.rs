@@ -41,7 +41,7 @@ pub enum FailureReason {
     Unavailable,
     /// A bug in a node.
     Internal,
-    /// The policy file has no rules for the domain that Envoy sent, so the request has passed.
+    /// The policy file has no rules for the domain that Envoy sent, so the request was refused.
     UnknownDomain,
     /// The caller's token is valid, but may not check keys of the policy.
     NotPermitted,

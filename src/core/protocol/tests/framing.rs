@@ -251,10 +251,7 @@ fn target((policy, key, limits): &AnyTarget) -> PolicyKey<'_> {
 
 fn body(variant: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<'_> {
     let checks = || {
-        let check = |given| CheckRequest {
-            target: target(given),
-            cost: numbers.0,
-        };
+        let check = |given| CheckRequest::new(target(given), numbers.0);
         targets.iter().map(check).collect()
     };
     let target = target(&targets[0]);
@@ -271,10 +268,7 @@ fn body(variant: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<
             cost: numbers.1,
         },
         3 => RequestBody::Reserve {
-            check: CheckRequest {
-                target,
-                cost: numbers.0,
-            },
+            check: CheckRequest::new(target, numbers.0),
             terms: ReservationTerms {
                 ttl_ms: Some(numbers.1),
                 id: numbers.0,

@@ -9,7 +9,7 @@ use crate::protocol::admin::{
     AdminRequest, AdminResponse, ClockHealth, FailureReason, HandOffStep, NodeState,
     PolicyFileState, StorageHealth,
 };
-use crate::protocol::client::{Namespace, Request, Response};
+use crate::protocol::client::{CheckRequest, Namespace, Request, Response};
 use crate::protocol::error::WireError;
 use crate::protocol::frame;
 use crate::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, ALPN_PEER, Hello, HelloResponse};
@@ -64,6 +64,17 @@ const _: fn(DenialCause) = |cause| match cause {
     | DenialCause::Pause
     | DenialCause::Reserved(_) => {}
 };
+
+#[test]
+fn a_forwarded_check_says_that_its_key_is_a_credential() {
+    let check = CheckRequest {
+        is_credential: true,
+        ..CheckRequest::named("api", "k", 1)
+    };
+    let bytes = postcard::to_stdvec(&check).unwrap();
+    assert_golden("peer/check", "credential", &bytes);
+    assert_eq!(postcard::from_bytes(&bytes), Ok(check));
+}
 
 #[test]
 fn framing_and_protocol_names_are_stable() {

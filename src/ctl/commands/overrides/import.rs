@@ -296,7 +296,15 @@ fn validate<'a>(
     let Some(configured) = policies.policies.get(policy) else {
         return Err(format!("no policy is named `{policy}`"));
     };
-    ValidPatch::new(patch, policy, configured, key, policies.ipv6_prefix)
+    let is_secret = configured.is_secret(key);
+    ValidPatch::new(
+        patch,
+        policy,
+        configured,
+        key,
+        is_secret,
+        policies.ipv6_prefix,
+    )
 }
 
 /// Returns the number of overrides that were set. The others have ended.

@@ -238,6 +238,7 @@ fn settings(policy: &Policy) -> [(&'static str, String); 10] {
         "false"
     };
     let durability = durability.map_or_else(|| "default".to_owned(), |level| level.to_string());
+    let secret_keys = secret_keys.map_or_else(|| "default".to_owned(), |flag| flag.to_string());
     [
         ("on_failure", on_failure.to_string()),
         ("durability", durability),
@@ -247,7 +248,7 @@ fn settings(policy: &Policy) -> [(&'static str, String); 10] {
         ("max_pause", or_none(max_pause.map(format_duration))),
         ("max_ttl", or_none(max_ttl.map(format_duration))),
         ("max_keys", or_none(*max_keys)),
-        ("secret_keys", secret_keys.to_string()),
+        ("secret_keys", secret_keys),
         ("store_keys", store_keys.to_string()),
     ]
 }

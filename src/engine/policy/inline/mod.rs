@@ -66,7 +66,7 @@ impl InlinePolicies {
             .map_err(|error| invalid(&error.to_string()))?;
 
         let key = (namespace, registry.hasher().policy(name), limits.clone());
-        let secret_keys = policies.has_secret_keys(Some(namespace), name);
+        let secret_keys = policies.secret_keys(Some(namespace), name);
         if let Some(cached) = self.cache.get(&key)
             && cached.policy.secret_keys == secret_keys
         {

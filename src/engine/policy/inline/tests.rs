@@ -45,7 +45,7 @@ fn native<'a>(name: &'a str, limits: &[(u64, u64)]) -> PolicyKey<'a> {
 }
 
 fn check(engine: &Engine, target: PolicyKey<'_>) -> WireDecision {
-    let requests = [CheckRequest { target, cost: 1 }];
+    let requests = [CheckRequest::new(target, 1)];
     let mut decisions = Vec::new();
     engine.check_batch(
         &requests,
@@ -139,7 +139,7 @@ async fn reading_a_key_with_a_shorter_window_does_not_expire_its_counts() {
     engine.committer().flush().await.unwrap();
     let target = native("own", &[(100, HOUR)]);
     assert_eq!(engine.inspect(&target).unwrap().limits[0].buckets.len(), 1);
-    let peeked = engine.check_single(&CheckRequest { target, cost: 0 }, CheckMode::Peek);
+    let peeked = engine.check_single(&CheckRequest::new(target, 0), CheckMode::Peek);
     assert_eq!(peeked.decision.unwrap().remaining, 99);
     assert_eq!(engine.table().sweep(engine.now().plus_ms(2 * HOUR)), 0);
     assert!(!check(&engine, native("own", &[(1, DAY)])).allowed);
@@ -302,7 +302,7 @@ async fn a_check_cannot_leave_out_its_limits_as_a_reset_can() {
 
     let policy = PolicyRef::with_unknown_limits(Namespace::Native, "login");
     let target = PolicyKey { policy, key: "key" };
-    let pending = engine.check_single(&CheckRequest { target, cost: 1 }, CheckMode::Consume);
+    let pending = engine.check_single(&CheckRequest::new(target, 1), CheckMode::Consume);
     assert!(matches!(
         pending.decision,
         Err(WireError::InvalidInlineLimit { .. })

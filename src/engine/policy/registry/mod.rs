@@ -1,21 +1,22 @@
 //! The configured policies, with everything a check needs precomputed.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use ratelimit_core::policy::address::{is_address, longest_range};
-use ratelimit_core::policy::descriptors::{DescriptorRules, RuleAction};
+use ratelimit_core::policy::descriptors::{DescriptorRule, DescriptorRules, RuleAction};
 use ratelimit_core::policy::longest_prefix::longest_prefix;
 use ratelimit_core::policy::{Durability, Limits, MAX_POLICY_NAME_BYTES, Policy, PolicySet};
 use ratelimit_core::protocol::client::{Namespace, PolicyRef};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::routing::KeyHasher;
-use ratelimit_core::types::{KeyHash, Slot};
+use ratelimit_core::types::{KeyHash, RawKeyHash, Slot};
 
 use crate::clock::boot_now_ms;
+use crate::policy::credentials::CredentialPolicies;
 use crate::response::CommitBarrier;
 use crate::telemetry::metrics::{PolicyCounters, PolicyMetrics};
 
@@ -40,11 +41,15 @@ pub struct ActivePolicy {
     pub(crate) counters: Arc<PolicyCounters>,
     /// A copy of the policy's exact file overrides, in which a key is found faster if they are many.
     exact: HashMap<String, Limits>,
+    /// The keys of `exact`, for commands that name a key by its hash.
+    exact_keys: HashMap<RawKeyHash, String>,
 }
 
 impl ActivePolicy {
     fn new(name: &str, policy: Policy, is_inline: bool, hasher: &KeyHasher) -> Self {
         let exact = policy.exact.clone().into_iter().collect();
+        let with_hash = |key: &String| (hasher.key(key), key.clone());
+        let exact_keys = policy.exact.keys().map(with_hash).collect();
         let has_concurrency_limit = policy.all_limits().any(Limits::needs_reservation);
         let has_shadow_limits =
             policy.shadow_limits.is_some() || !policy.tier_shadow_limits.is_empty();
@@ -57,7 +62,19 @@ impl ActivePolicy {
             has_concurrency_limit,
             counters: Arc::default(),
             exact,
+            exact_keys,
         }
+    }
+
+    /// Its name, without the namespace of an inline policy.
+    pub(crate) fn configured_name(&self) -> &str {
+        Namespace::split(&self.name).map_or(&self.name, |(_, name)| name)
+    }
+
+    /// Like [`Self::limits_for`], but cannot find the file override of a range or a prefix.
+    pub(crate) fn limits_for_hash(&self, hash: RawKeyHash) -> &Limits {
+        let key = self.exact_keys.get(&hash);
+        key.map_or(&self.policy.limits, |key| self.limits_for(key))
     }
 
     /// A faster [`Policy::limits_for`].
@@ -106,7 +123,7 @@ pub struct PolicySnapshot {
     max_inline_pause: Option<Duration>,
     descriptors: Arc<DescriptorRules>,
     has_shadow_limits: bool,
-    /// Whether any Envoy rule names a policy with `secret_keys`.
+    /// Whether any Envoy rule names a policy whose keys are all secret.
     has_secret_descriptors: bool,
     /// Whether the cluster may have newer policies.
     is_stale: AtomicBool,
@@ -120,31 +137,39 @@ impl PolicySnapshot {
         })
     }
 
-    /// Whether the policy `name` has secret keys. Only an inline policy has a `namespace`.
+    /// The [`Policy::secret_keys`] of the policy `name`. Only an inline policy has a `namespace`.
     ///
-    /// An inline policy has them if the configured policy of its name does, because its callers
-    /// send the same keys. Envoy's are named after a unit of time and shared by all rules, so they
-    /// have them if the policy of any rule does.
-    pub(crate) fn has_secret_keys(&self, namespace: Option<Namespace>, name: &str) -> bool {
+    /// An inline policy follows the configured policy of its name, because its callers send the same
+    /// keys. Envoy's are named after a unit of time and shared by all rules, so their keys are secret
+    /// if those of any rule are.
+    pub(crate) fn secret_keys(&self, namespace: Option<Namespace>, name: &str) -> Option<bool> {
         if namespace == Some(Namespace::Envoy) {
-            return self.has_secret_descriptors;
+            return self.has_secret_descriptors.then_some(true);
         }
-        let active = self.by_name.get(name);
-        active.is_some_and(|active| active.policy.secret_keys)
+        self.by_name.get(name)?.policy.secret_keys
     }
 
-    /// Whether the text of `key` must be hidden under `policy`, which need not exist.
-    pub(crate) fn is_secret(&self, policy: &PolicyRef<'_>, key: &str) -> bool {
+    /// Whether the text of a command's `key` must be hidden under `policy`, which need not exist.
+    pub(crate) fn is_secret(
+        &self,
+        policy: &PolicyRef<'_>,
+        key: &str,
+        credential_policies: &CredentialPolicies,
+    ) -> bool {
+        let hides_keys = |namespace, name: &str| {
+            let setting = self.secret_keys(namespace, name);
+            setting.unwrap_or_else(|| credential_policies.contains(name))
+        };
         let has_secret_keys = match *policy {
             PolicyRef::Inline {
                 namespace, name, ..
-            } => self.has_secret_keys(Some(namespace), name),
+            } => hides_keys(Some(namespace), name),
             PolicyRef::Named(name) => match Namespace::split(name) {
                 // A name with a namespace, such as `http/api`, is that of an inline limit.
-                Some((namespace, name)) => self.has_secret_keys(Some(namespace), name),
-                None if self.by_name.contains_key(name) => self.has_secret_keys(None, name),
+                Some((namespace, name)) => hides_keys(Some(namespace), name),
+                None if self.by_name.contains_key(name) => hides_keys(None, name),
                 // A misspelt name must not put a secret in the log.
-                None => self.all().any(|active| active.policy.secret_keys),
+                None => self.all().any(|active| hides_keys(None, &active.name)),
             },
         };
         has_secret_keys && !is_address(key)
@@ -252,11 +277,11 @@ impl PolicyRegistry {
     /// limit, `policy` includes the namespace.
     pub(crate) fn conceal(&self, policy: &str, key: &mut String) {
         let snapshot = self.current();
-        let has_secret_keys = match Namespace::split(policy) {
-            Some((namespace, name)) => snapshot.has_secret_keys(Some(namespace), name),
-            None => snapshot.has_secret_keys(None, policy),
+        let secret_keys = match Namespace::split(policy) {
+            Some((namespace, name)) => snapshot.secret_keys(Some(namespace), name),
+            None => snapshot.secret_keys(None, policy),
         };
-        if has_secret_keys && !is_address(key) && !KeyHash::matches(key) {
+        if secret_keys == Some(true) && !is_address(key) && !KeyHash::matches(key) {
             *key = self.hasher.show(self.hasher.key(key)).to_string();
         }
     }
@@ -264,9 +289,15 @@ impl PolicyRegistry {
     /// Replaces the configured policies.
     pub(crate) fn replace(&self, set: &PolicySet) {
         let previous = self.current();
+        let with_credentials: BTreeSet<&str> = counting_rules(set)
+            .filter_map(|(policy, rule)| rule.counts_credentials().then_some(policy))
+            .collect();
         let mut by_name = BTreeMap::new();
         for (name, policy) in &set.policies {
             let mut active = ActivePolicy::new(name, policy.clone(), false, &self.hasher);
+            if with_credentials.contains(name.as_str()) {
+                active.policy.secret_keys.get_or_insert(true);
+            }
             if let Some(old) = previous.by_name.get(name) {
                 active.counters = Arc::clone(&old.counters);
                 if old.policy.shadow_limits == policy.shadow_limits
@@ -277,11 +308,14 @@ impl PolicyRegistry {
             }
             by_name.insert(name.clone(), Arc::new(active));
         }
+        let is_secret = |active: &Arc<ActivePolicy>| active.policy.secret_keys == Some(true);
+        let has_secret_descriptors =
+            counting_rules(set).any(|(policy, _)| by_name.get(policy).is_some_and(is_secret));
         self.current.store(Arc::new(PolicySnapshot {
             has_shadow_limits: by_name
                 .values()
                 .any(|policy| policy.trial_started_ms.is_some()),
-            has_secret_descriptors: has_secret_descriptors(set),
+            has_secret_descriptors,
             by_name,
             max_policies: set.max_policies,
             allow_inline_limits: set.allow_inline_limits,
@@ -316,14 +350,13 @@ impl PolicyRegistry {
     }
 }
 
-fn has_secret_descriptors(set: &PolicySet) -> bool {
+/// The Envoy rules that name a policy, each with that name.
+fn counting_rules(set: &PolicySet) -> impl Iterator<Item = (&str, &DescriptorRule)> {
     let domains = set.descriptors.domains();
-    let mut rules = domains.flat_map(|(_, domain)| domain.rules());
-    rules.any(|rule| match &rule.action {
-        RuleAction::Limit { policy, .. } => {
-            set.policies.get(policy).is_some_and(|it| it.secret_keys)
-        }
-        RuleAction::Unlimited | RuleAction::Blocked => false,
+    let rules = domains.flat_map(|(_, domain)| domain.rules());
+    rules.filter_map(|rule| match &rule.action {
+        RuleAction::Limit { policy, .. } => Some((policy.as_str(), rule)),
+        RuleAction::Unlimited | RuleAction::Blocked => None,
     })
 }
 

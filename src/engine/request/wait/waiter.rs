@@ -105,7 +105,7 @@ impl<'a> Waiter<'a> {
             // The policy may have changed since the last attempt. A new IPv6 prefix length even
             // changes the key, and the waiter then gives up its place in the old key's queue.
             let policy = self.commands.served_policy(&request.target)?;
-            let mut query = resolver.key_query(&policy, request.target.key, request.cost)?;
+            let mut query = resolver.check_query(&policy, request)?;
             let key = query.id;
             self.place.take_if(|place| place.key() != key);
             if self.context.kind == WaiterKind::Placeholder {

@@ -49,7 +49,7 @@ fn check_hourly(engine: &Engine, key: &str) -> CheckResult {
     };
     let target = PolicyKey { policy, key };
     let mut decisions = Vec::new();
-    let requests = [CheckRequest { target, cost: 1 }];
+    let requests = [CheckRequest::new(target, 1)];
     engine.check_batch(
         &requests,
         CheckMode::Consume,

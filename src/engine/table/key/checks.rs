@@ -11,7 +11,7 @@ use ratelimit_core::types::StateId;
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
 use super::quarantine::{self, QuarantineLeft};
-use super::{blocks, conversion, outcomes, overrides, records};
+use super::{blocks, conversion, names, outcomes, overrides, records};
 use crate::table::query::{KeyUnavailable, NoVerdict, StampedVerdict};
 use crate::table::stripe::prefetch::prefetch;
 use crate::table::stripe::record_map::{RecordIndex, StateFlags};
@@ -114,6 +114,7 @@ pub(super) fn prepare_to_count(
     found: Option<RecordIndex>,
     effective: &EffectiveLimits<'_>,
 ) -> Result<RecordIndex, NoVerdict> {
+    names::conceal(key, found);
     answer_if_uncounted(key, found, effective)?;
     expire_quarantine_or_refuse(key, found, effective)?;
 

@@ -22,6 +22,21 @@ pub(crate) fn refresh_name(key: &mut LockedKey<'_>) -> Result<(), UpdateError> {
     Ok(())
 }
 
+/// Replaces the stored text of a key that a check shows to be secret. An admin may have stored it
+/// before this node could know that.
+#[inline]
+pub(super) fn conceal(key: &mut LockedKey<'_>, found: Option<RecordIndex>) {
+    if key.query.name.hash.is_some()
+        && let Some(index) = found
+        && key.state(index).name().is_some_and(|name| !name.is_hash())
+    {
+        let name = key.query.name.to_name();
+        key.stripe
+            .modify_and_reindex(index, |state| state.set_name(Some(name)));
+        key.record_rewrite(index);
+    }
+}
+
 /// Stores the key's name exactly if a listing needs it: if the key has layers, or has usage under
 /// a policy with `store_keys`. Returns whether the state has changed.
 #[inline]
@@ -31,9 +46,13 @@ pub(super) fn update_name(key: &mut LockedKey<'_>, index: RecordIndex, access: A
     let needs_name = state.has_layers()
         || (policy.store_keys && (access == Access::Counting || key.has_usage(index)));
     // A stored name must also have the right form: a hash if the key is secret, and else its text.
+    // A hash may stand for a credential even if this request does not say so, and therefore stays.
     let is_current = match state.name() {
         None => !needs_name,
-        Some(name) if name.is_hash() => needs_name && key.query.name.hash.is_some(),
+        Some(name) if name.is_hash() => {
+            let asked = key.query.name;
+            needs_name && (asked.hash.is_some() || policy.hides_credential(asked.key))
+        }
         Some(name) => needs_name && !policy.is_secret(&name.key),
     };
     // Inline keys are not listed, even while they are paused.

@@ -32,7 +32,7 @@ use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::policy::RawLimit;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::{
-    DescriptorRule, DomainRules, Hits, RuleAction, join_values,
+    DescriptorRule, DomainRules, EntryMatch, Hits, RuleAction, ValueMatch, join_values,
 };
 use ratelimit_core::protocol::admin::FailureReason;
 use ratelimit_core::protocol::client::{
@@ -41,7 +41,7 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::telemetry::LogThrottle;
-use ratelimit_core::types::{HeaderStyle, MonoTime, header_key};
+use ratelimit_core::types::{MonoTime, header_key, lacks_credential, names_credential};
 use ratelimit_engine::{CheckMode, CheckResult, Resolver};
 use tonic::{Request, Response, Status};
 
@@ -106,7 +106,7 @@ enum DescriptorAction {
 pub(super) struct EnvoyService {
     dispatcher: Dispatcher,
     counters: Arc<EnvoyCounters>,
-    unknown_domain_log: Mutex<LogThrottle>,
+    ambiguity_log: Mutex<LogThrottle>,
     unmatched_log: Mutex<LogThrottle>,
 }
 
@@ -141,12 +141,17 @@ impl EnvoyService {
         let rules = self.dispatcher.policies(Resolver::descriptor_rules);
         let Some(domain) = rules.domain(&request.domain) else {
             self.record_unknown_domain(caller, &request.domain);
-            let outcomes = vec![DescriptorOutcome::allowed(); count];
-            return Ok(build_response(outcomes, HeaderStyle::None));
+            let problem = format!(
+                "the domain `{}` has no rules; correct it in Envoy's filter, or add an [[envoy]] \
+                 table for it to limits.toml",
+                loggable_domain(&request.domain).escape_debug()
+            );
+            return Ok(self.refuse(count, &Status::not_found(problem)));
         };
 
         let ipv6_prefix = self.dispatcher.policies(Resolver::ipv6_prefix);
-        let actions = match plan_request(request, domain, ipv6_prefix) {
+        let tolerates_ambiguity = |policy: &str| self.tolerates_ambiguity(policy);
+        let actions = match plan_request(request, domain, ipv6_prefix, tolerates_ambiguity) {
             Ok(actions) => actions,
             Err(status) => return Ok(self.refuse(count, &status)),
         };
@@ -194,7 +199,7 @@ impl EnvoyService {
         Self {
             dispatcher,
             counters,
-            unknown_domain_log: Mutex::default(),
+            ambiguity_log: Mutex::default(),
             unmatched_log: Mutex::default(),
         }
     }
@@ -391,14 +396,22 @@ impl EnvoyService {
         self.counters
             .unknown_domains
             .fetch_add(1, Ordering::Relaxed);
-        if let Some(suppressed) = self.throttle(&self.unknown_domain_log) {
-            let domain = loggable_domain(domain);
+    }
+
+    /// Whether `policy` counts an ambiguous credential as it is. It does in shadow mode, in which it
+    /// must deny nobody, and the log then reports what enforcing it would do.
+    fn tolerates_ambiguity(&self, policy: &str) -> bool {
+        let named = PolicyRef::Named(policy);
+        let is_shadow = self.dispatcher.policies(|it| it.is_enforced(&named)) == Ok(false);
+        if is_shadow && let Some(suppressed) = self.throttle(&self.ambiguity_log) {
             tracing::warn!(
-                domain,
+                policy,
                 suppressed,
-                "no rules for this Envoy domain; allowing its requests"
+                "allowing an authorization that is not a single credential; without `shadow`, \
+                 this policy would refuse it"
             );
         }
+        is_shadow
     }
 
     fn record_action(&self, action: &DescriptorAction, domain: &str) {
@@ -470,86 +483,122 @@ fn validate(request: &RateLimitRequest) -> Result<(), Status> {
     }
 }
 
+/// A descriptor with the rule that it matches.
+struct Matched<'a> {
+    descriptor: &'a RateLimitDescriptor,
+    /// The names and values that were matched.
+    entries: Vec<(&'a str, &'a str)>,
+    rule: Option<&'a DescriptorRule>,
+}
+
+impl<'a> Matched<'a> {
+    /// Leaves out an entry that [lacks its credential](lacks_credential), as if Envoy's client had
+    /// not sent that header, unless a rule asks for this very value.
+    fn new(descriptor: &'a RateLimitDescriptor, rules: &'a DomainRules) -> Self {
+        let entries = descriptor.entries.iter();
+        let mut entries: Vec<_> = entries
+            .map(|entry| (entry.key.as_str(), entry.value.as_str()))
+            .collect();
+        let mut rule = rules.find(&entries);
+
+        let conditions = rule.map_or(&[][..], |rule| &rule.entries);
+        let is_asked_for = |name: &str| {
+            let is_exact = |it: &EntryMatch| matches!(it.value, ValueMatch::Exact(_));
+            conditions.iter().any(|it| it.key == name && is_exact(it))
+        };
+        entries.retain(|(name, value)| !lacks_credential(name, value) || is_asked_for(name));
+        if entries.len() < descriptor.entries.len() {
+            rule = rules.find(&entries);
+        }
+        Self {
+            descriptor,
+            entries,
+            rule,
+        }
+    }
+}
+
 /// Maps each descriptor to its action. Fails, before anything is counted, if one is not permitted.
+///
+/// `tolerates_ambiguity` says whether the policy of a name counts an ambiguous credential as it is.
 fn plan_request(
     request: &RateLimitRequest,
     rules: &DomainRules,
     ipv6_prefix: Ipv6Prefix,
+    tolerates_ambiguity: impl Fn(&str) -> bool,
 ) -> Result<Vec<DescriptorAction>, Status> {
-    let find_rule = |descriptor: &RateLimitDescriptor| {
-        let entries = descriptor.entries.iter();
-        let entries: Vec<_> = entries
-            .map(|entry| (entry.key.as_str(), entry.value.as_str()))
-            .collect();
-        rules.find(&entries)
-    };
-
     let matched: Vec<_> = request
         .descriptors
         .iter()
-        .map(|descriptor| (descriptor, find_rule(descriptor)))
+        .map(|descriptor| Matched::new(descriptor, rules))
         .collect();
 
     // As in envoyproxy/ratelimit, a rule that is replaced still replaces others, and a descriptor
     // with a limit override takes no part.
     let replaced: BTreeSet<&String> = matched
         .iter()
-        .filter(|(descriptor, _)| descriptor.limit.is_none())
-        .filter_map(|(_, rule)| *rule)
+        .filter(|matched| matched.descriptor.limit.is_none())
+        .filter_map(|matched| matched.rule)
         .flat_map(|rule| &rule.replaces)
         .collect();
-    let actions = matched.iter().map(|&(descriptor, rule)| {
-        let name = rule.and_then(|rule| rule.name.as_ref());
-        if descriptor.limit.is_none() && name.is_some_and(|name| replaced.contains(name)) {
+    let actions = matched.iter().map(|matched| {
+        let name = matched.rule.and_then(|rule| rule.name.as_ref());
+        if matched.descriptor.limit.is_none() && name.is_some_and(|name| replaced.contains(name)) {
             return Ok(DescriptorAction::Unlimited);
         }
-        plan(request, descriptor, rule, ipv6_prefix)
+        plan(request, matched, ipv6_prefix, &tolerates_ambiguity)
     });
     actions.collect()
 }
 
-/// Maps a descriptor, which matches `rule`, to its action.
+/// Maps a descriptor to its action.
 ///
 /// A descriptor with a limit override uses an inline policy instead of its rule's, keyed by the
 /// domain and all its entries, so it cannot touch a configured policy's counts. If inline policies
 /// are disabled the request is refused, because ignoring the override could over-admit.
 fn plan(
     request: &RateLimitRequest,
-    descriptor: &RateLimitDescriptor,
-    rule: Option<&DescriptorRule>,
+    matched: &Matched<'_>,
     ipv6_prefix: Ipv6Prefix,
+    tolerates_ambiguity: impl Fn(&str) -> bool,
 ) -> Result<DescriptorAction, Status> {
-    let is_counted = rule.is_some_and(|rule| matches!(rule.action, RuleAction::Limit { .. }));
-    let values = if is_counted || descriptor.limit.is_some() {
-        key_values(descriptor, ipv6_prefix)?
-    } else {
-        Vec::new()
-    };
-    let entries: Vec<(&str, &str)> = descriptor
-        .entries
-        .iter()
-        .zip(&values)
-        .map(|(entry, value)| (&*entry.key, &**value))
-        .collect();
+    let Matched {
+        descriptor,
+        ref entries,
+        rule,
+    } = *matched;
+    let has_lost_all_entries = entries.is_empty() && !descriptor.entries.is_empty();
+    if has_lost_all_entries {
+        return Ok(DescriptorAction::Unmatched);
+    }
+
+    let names = entries.iter().map(|&(name, _)| name);
     let (policy, key) = if let Some(limit) = descriptor.limit {
+        let values = key_values(entries, ipv6_prefix, |_| false)?;
         let Some(policy) = override_policy(limit)? else {
             return Ok(DescriptorAction::Blocked);
         };
-        let fields = entries.iter().flat_map(|&(key, value)| [key, value]);
+        let fields = names.clone().zip(&values);
+        let fields = fields.flat_map(|(name, value)| [name, &**value]);
         let key = join_values([request.domain.as_str()].into_iter().chain(fields));
         (policy, key)
     } else {
         let Some(rule) = rule else {
             return Ok(DescriptorAction::Unmatched);
         };
-        match (&rule.action, rule.key(&entries)) {
-            (RuleAction::Limit { policy, .. }, Some(key)) => (PolicyRef::Named(policy), key),
-            (RuleAction::Blocked, _) => return Ok(DescriptorAction::Blocked),
-            (RuleAction::Unlimited | RuleAction::Limit { .. }, _) => {
-                return Ok(DescriptorAction::Unlimited);
-            }
-        }
+        let policy = match &rule.action {
+            RuleAction::Limit { policy, .. } => policy,
+            RuleAction::Blocked => return Ok(DescriptorAction::Blocked),
+            RuleAction::Unlimited => return Ok(DescriptorAction::Unlimited),
+        };
+        let may_be_ambiguous = |name: &str| !rule.has_in_key(name) || tolerates_ambiguity(policy);
+        let values = key_values(entries, ipv6_prefix, may_be_ambiguous)?;
+        let counted: Vec<_> = names.clone().zip(values.iter().map(|it| &**it)).collect();
+        let key = rule.key(&counted).expect("a rule with a policy has a key");
+        (PolicyRef::Named(policy), key)
     };
+    // Under a rule's policy, the policy file already shows whether the keys are credentials.
+    let is_credential = descriptor.limit.is_some() && names.clone().any(names_credential);
 
     // Zero means "unset" in the request's `hits_addend`, but is a real value in the descriptor's.
     let cost = match descriptor.hits_addend {
@@ -557,7 +606,7 @@ fn plan(
         None => u64::from(request.hits_addend.max(1)),
     };
 
-    let check = GrpcCheck::new(policy, &key, cost);
+    let check = GrpcCheck::new(policy, &key, cost, is_credential);
     let hits = rule.map_or_else(Hits::default, |rule| rule.hits);
     let is_report = match descriptor.hits_addend {
         None => false,
@@ -580,19 +629,23 @@ fn plan(
     Ok(action)
 }
 
-/// Returns what each entry contributes to the descriptor's key.
+/// Returns what each entry contributes to the descriptor's key. Fails for an ambiguous credential,
+/// unless the entry of that name `may_be_ambiguous`.
 ///
 /// The engine groups IPv6 addresses by prefix only if the whole key is an address. Here an address
 /// may be one of several values, so each is grouped before they are joined.
-fn key_values(
-    descriptor: &RateLimitDescriptor,
+fn key_values<'a>(
+    entries: &[(&str, &'a str)],
     ipv6_prefix: Ipv6Prefix,
-) -> Result<Vec<Cow<'_, str>>, Status> {
-    let values = descriptor.entries.iter().map(|entry| {
-        let value = header_key(&entry.key, &entry.value)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        Ok(ipv6_prefix.group(value))
-    });
+    may_be_ambiguous: impl Fn(&str) -> bool,
+) -> Result<Vec<Cow<'a, str>>, Status> {
+    let values = entries
+        .iter()
+        .map(|&(name, value)| match header_key(name, value) {
+            Ok(key) => Ok(ipv6_prefix.group(key)),
+            Err(_) if may_be_ambiguous(name) => Ok(value.into()),
+            Err(error) => Err(Status::invalid_argument(error.to_string())),
+        });
     values.collect()
 }
 

@@ -20,6 +20,7 @@ use crate::http::bodies::{
     SingleCheckBody, WellFormedBatch,
 };
 use crate::http::json::{DecisionBody, DecisionsBody};
+use crate::http::key_source::CheckKey;
 use crate::http::openapi::{
     ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation as _, key_parameter,
 };
@@ -137,17 +138,18 @@ async fn decide_one(request: ApiRequest, method: Method, body: Body, mode: Check
         CheckMode::Peek => request.caller.authorize(Permission::Check(&policy))?,
     }
     let timeout = api.timeout(&params);
-    let inline = params.inline_limits()?;
+    let target_policy = policy_ref(&policy, params.inline_limits()?);
     let key = match params.key {
-        Some(key) => key,
-        None => request.default_key(&policy)?,
+        Some(key) => CheckKey::plain(key),
+        None => request.default_key(&target_policy)?,
     };
     let check = CheckRequest {
         target: PolicyKey {
-            policy: policy_ref(&policy, inline),
-            key: &key,
+            policy: target_policy,
+            key: &key.text,
         },
         cost: params.cost.unwrap_or(DEFAULT_COST),
+        is_credential: key.is_credential,
     };
 
     if let Some(wait) = WaitParams::new(params.wait_ms, params.waited_ms)? {
@@ -332,7 +334,7 @@ pub(super) fn validate_charges<'a, 'body>(
     let validate_charge = |check| -> Result<_, ApiError> {
         let charge = authorized_request(request, check)?;
         let target = charge.target.clone();
-        let free_check = CheckRequest { target, cost: 0 };
+        let free_check = CheckRequest::new(target, 0);
         request.dispatcher.validate(&free_check)?;
         Ok(charge)
     };
@@ -359,19 +361,27 @@ fn authorized_request<'a, 'body>(
 ) -> Result<CheckRequest<'a>, ApiError> {
     request.authorize_check(&check.policy, check.limit.is_some())?;
 
-    // A derived key is stored in `check`, so that the result can borrow it like any other.
-    let KeyField(key) = match &mut check.key {
-        Some(key) => key,
-        missing => missing.insert(KeyField(request.default_key(&check.policy)?)),
-    };
     let inline = match &check.limit {
         Some(limit) => Some(parse_inline_limits(limit.as_slice())?),
         None => None,
     };
     let policy = policy_ref(&check.policy, inline);
+
+    // A derived key is stored in `check`, so that the result can borrow it like any other.
+    let (KeyField(key), is_credential) = match &mut check.key {
+        Some(key) => (key, false),
+        missing => {
+            let derived = request.default_key(&policy)?;
+            (
+                missing.insert(KeyField(derived.text)),
+                derived.is_credential,
+            )
+        }
+    };
     Ok(CheckRequest {
         target: PolicyKey { policy, key },
         cost: check.cost.unwrap_or(DEFAULT_COST),
+        is_credential,
     })
 }
 

@@ -11,7 +11,6 @@ pub(super) mod reservations;
 pub(super) mod token;
 mod waiter;
 
-use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +29,7 @@ use serde::de::DeserializeOwned;
 
 use super::bodies::MAX_ID_BYTES;
 use super::hang_up::WaitingFlag;
-use super::key_source::KeySource;
+use super::key_source::{CheckKey, KeySource};
 use super::problem::{ApiError, Problem};
 use super::request::{
     BodyReader, BufferedBody, HeaderLookup as _, HttpLimits, Param, QueryParams, bad_request,
@@ -157,11 +156,10 @@ impl ApiRequest {
     }
 
     /// Returns the key for a check that does not name one.
-    fn default_key(&self, policy: &str) -> Result<Cow<'_, str>, ApiError> {
+    fn default_key(&self, policy: &PolicyRef<'_>) -> Result<CheckKey<'_>, ApiError> {
+        let is_shadow = || self.dispatcher.policies(|it| it.is_enforced(policy)) == Ok(false);
         let source = &self.api.key_source;
-        let key = source.extract(&self.headers, self.remote)?;
-        source.warn_if_exposed(&self.dispatcher, policy, &key);
-        Ok(key)
+        source.extract(&self.headers, self.remote, is_shadow)
     }
 
     async fn read(&self, body: Body, max_bytes: usize) -> Result<BufferedBody, ApiError> {

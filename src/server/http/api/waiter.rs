@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
-use ratelimit_core::api::{AtomicOutcome, OwnedTarget, WaitTimes, check_waiting, reserve_waiting};
+use ratelimit_core::api::{AtomicOutcome, OwnedCheck, WaitTimes, check_waiting, reserve_waiting};
 use ratelimit_core::protocol::client::{CheckRequest, MAX_WAIT_MS, WireDecision};
 use ratelimit_core::protocol::error::{QueueScope, WireError};
 
@@ -68,8 +68,7 @@ fn at_most_a_day(name: &str, ms: u64) -> Result<u32, ApiError> {
 pub(super) struct Waiter {
     dispatcher: Dispatcher,
     renderer: ResponseRenderer,
-    /// Each key with its cost.
-    checks: Vec<(OwnedTarget, u64)>,
+    checks: Vec<OwnedCheck>,
     wait: WaitParams,
     timeout: Duration,
     /// `None` if the caller may occupy no further connection. The request is then tried once,
@@ -101,11 +100,10 @@ impl Waiter {
             stream.release();
         }
 
-        let to_owned = |check: &CheckRequest<'_>| (OwnedTarget::new(&check.target), check.cost);
         Ok(Self {
             dispatcher: request.dispatcher.clone(),
             renderer: api.renderer,
-            checks: checks.iter().map(to_owned).collect(),
+            checks: checks.iter().map(OwnedCheck::new).collect(),
             wait,
             timeout,
             connection: has_room.then_some(connection),
@@ -115,9 +113,8 @@ impl Waiter {
     /// Waits, and responds as `/v1/check/{policy}` does.
     pub(super) async fn check(self) -> ApiResult {
         let mut outcome = self.decide().await?;
-        let (target, _) = &self.checks[0];
         let response = self.renderer.check(DecisionView {
-            policy: target.get().policy.name(),
+            policy: self.checks[0].get().target.policy.name(),
             decision: &outcome.results.swap_remove(0)?,
         });
         Ok(response)
@@ -179,12 +176,6 @@ impl Waiter {
     }
 
     fn requests(&self) -> Vec<CheckRequest<'_>> {
-        self.checks
-            .iter()
-            .map(|(target, cost)| CheckRequest {
-                target: target.get(),
-                cost: *cost,
-            })
-            .collect()
+        self.checks.iter().map(OwnedCheck::get).collect()
     }
 }

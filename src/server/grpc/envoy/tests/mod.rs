@@ -466,19 +466,19 @@ async fn headers_list_every_policy_and_describe_the_tightest_limit() {
 }
 
 #[tokio::test]
-async fn unmatched_requests_are_allowed_and_counted() {
+async fn an_unmatched_descriptor_is_allowed_and_an_unknown_domain_is_refused() {
     let node = TestNode::start(LIMITS).await;
     let counts = &node.envoy;
     let counted = || (counts.unknown_domains(), counts.unmatched_descriptors());
     let two = ["remote_address=1", "generic_key=other"];
-    for (domain, expected) in [
-        ("edge", (0, 1)),
-        ("elsewhere", (1, 1)),
-        ("\u{0}é", (2, 1)),
-        ("edge", (2, 2)),
+    for (domain, code, expected) in [
+        ("edge", Code::Ok, (0, 1)),
+        ("Edge", Code::OverLimit, (1, 1)),
+        ("\u{0}é", Code::OverLimit, (2, 1)),
+        ("edge", Code::Ok, (2, 2)),
     ] {
         let response = call_domain(domain, &node, &two, 0).await.unwrap();
-        assert_eq!(response.overall_code(), Code::Ok, "{domain}");
+        assert_eq!(response.overall_code(), code, "{domain}");
         assert_eq!(response.statuses.len(), 2, "{domain}");
         assert_eq!(counted(), expected, "{domain}");
     }

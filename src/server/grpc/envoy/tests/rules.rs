@@ -212,3 +212,29 @@ async fn a_credential_has_one_count_and_is_refused_if_ambiguous() {
     )
     .await;
 }
+
+#[tokio::test]
+async fn an_authorization_matters_only_where_it_is_counted() {
+    let limits = r#"
+        policy.two.limit = "2/hour"
+        [[envoy]]
+        domain = "edge"
+        rule = [
+            { match = [{ key = "user" }], policy = "two" },
+            { match = [{ key = "user" }, { key = "authorization" }], policy = "two", key = "{user}" },
+            { match = [{ key = "authorization" }], unlimited = true },
+            { match = [{ key = "authorization", value = "Basic" }], blocked = true },
+        ]
+    "#;
+    let node = TestNode::start(limits).await;
+    assert_steps(
+        &node,
+        &[
+            (&["user=a authorization=Digest\ta,b"], 1, "OK: ok 1/2 HOUR"),
+            (&["user=a authorization=Bearer"], 1, "OK: ok 0/2 HOUR"),
+            (&["authorization=Bearer"], 1, "OK: ok"),
+            (&["authorization=Basic"], 1, "OVER: over 0/0 DAY"),
+        ],
+    )
+    .await;
+}
