@@ -647,8 +647,11 @@ async fn file_overrides_apply_to_secret_keys_and_a_listed_hash_can_be_used() {
         assert!(KeyHash::matches(&hash), "{hash}");
 
         // A hash does not say whether its key has a prefix.
-        let usage = test.ctl(&format!("usage api --key-hash {hash}"), usage_code);
-        assert_eq!(usage.contains("2/hour"), usage_code == 0, "{usage}");
+        test.ctl(&format!("usage api --key-hash {hash}"), usage_code);
+        if usage_code == 0 {
+            let usage = test.read(&format!("/v1/keys/api?key_hash={hash}"));
+            assert_eq!(usage["limits"][0]["limit"], 2);
+        }
 
         let export = test.file("export");
         test.ctl(&format!("unblock api --key-hash {hash}"), 0);
