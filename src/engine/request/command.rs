@@ -608,7 +608,7 @@ impl CommandHandler<'_> {
         self.check_available(target)?;
         configured_name(&target.policy)?;
         let policy = self.resolver.find_policy(&target.plain_policy())?;
-        let query = self.resolver.command_query(&policy, target)?;
+        let query = self.resolver.query_ignoring_limits(&policy, target)?;
         let values = self
             .keys
             .with_loaded_key(query, on_evicted, |key| key::overrides_in_force(key))?;
