@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_client::admin::LimitInspection;
+use ratelimit_core::api::Key;
 use ratelimit_core::policy::{KeyOverride, LimitKind, OverridePatch};
 use ratelimit_server::json::{OverrideBody, OverrideChangeBody};
 use serde::Serialize;
@@ -146,8 +147,17 @@ impl UnblockArgs {
         let policies = connector
             .with_admin(async |admin| admin.policies().await)
             .await?;
-        let (blocked_by_file, limits) = if policies.iter().any(|it| it.name == policy) {
-            let state = inspect_key(connector, policy, key).await?;
+        let state = if policies.iter().any(|it| it.name == policy) {
+            match inspect_key(connector, policy, key).await {
+                Ok(state) => Some(state),
+                // The block is lifted, but a hash may not say which limits its key has.
+                Err(_) if matches!(key, Key::Hash(_)) => None,
+                Err(error) => return Err(error),
+            }
+        } else {
+            None
+        };
+        let (blocked_by_file, limits) = if let Some(state) = state {
             // After a change of `ipv6_prefix`, this can be a wider network with a block of its own.
             let has_own_block = state
                 .overrides
