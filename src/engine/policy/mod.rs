@@ -4,6 +4,7 @@
 //! policies or among the [`inline`] ones. [`orphans`] finds the overrides that new policies would
 //! leave without effect.
 
+pub(crate) mod credentials;
 pub(crate) mod inline;
 pub(crate) mod orphans;
 pub(crate) mod registry;
