@@ -28,7 +28,6 @@ use anyhow::Context as _;
 use arguments::{Arguments, Command, Start};
 use clap::{CommandFactory as _, Parser as _};
 use ratelimit_config::{LogFormat, NodeFlags};
-use ratelimit_core::types::ClusterVersion;
 use toml::de::{DeTable, DeValue};
 
 use crate::daemon::serve::InternalOptions;
@@ -46,20 +45,10 @@ pub fn command_line() -> clap::Command {
 
 /// Runs `ratelimitd` with the process's arguments.
 pub fn main() -> ExitCode {
-    main_supporting(ClusterVersion::NEWEST)
-}
-
-/// Like [`main`], as a release that supports the invented cluster version.
-#[cfg(feature = "test-util")]
-pub fn main_of_next_release() -> ExitCode {
-    main_supporting(ClusterVersion::INVENTED)
-}
-
-fn main_supporting(supported_version: ClusterVersion) -> ExitCode {
     panic_hook::install();
     memory::configure_allocator();
     let arguments = Arguments::parse();
-    let code = run(&arguments, supported_version).unwrap_or_else(|error| {
+    let code = run(&arguments).unwrap_or_else(|error| {
         let error = permissions::explain(error, &permissions::Need::of_command(&arguments.command));
         report_error(&error, &arguments.command);
         match arguments.command {
@@ -71,9 +60,8 @@ fn main_supporting(supported_version: ClusterVersion) -> ExitCode {
     code
 }
 
-fn run(arguments: &Arguments, supported_version: ClusterVersion) -> anyhow::Result<ExitCode> {
+fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let internal = InternalOptions {
-        supported_version,
         is_supervised: arguments.supervised,
         supervisor: arguments.supervisor,
     };

@@ -12,7 +12,6 @@ use ratelimit_config::{
 };
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::admin::NodeState;
-use ratelimit_core::types::ClusterVersion;
 use ratelimit_engine::recovery::verify::is_initialized;
 use ratelimit_engine::storage::data_dir::check_magic_number;
 use tokio::sync::watch;
@@ -35,7 +34,6 @@ type LoadedPolicies = Result<Validated<PolicySet>, ConfigError>;
 /// The options of a node that no setting reaches.
 #[derive(Clone, Copy)]
 pub(crate) struct InternalOptions {
-    pub(crate) supported_version: ClusterVersion,
     pub(crate) is_supervised: bool,
     pub(crate) supervisor: Option<SocketAddr>,
 }
@@ -216,7 +214,6 @@ fn start_node(
     let reporter = listener.runtime.spawn(report_phases(phases));
     let started = listener.run_step(move || {
         let mut options = options(&config)?;
-        options.supported_version = internal.supported_version;
         options.supervisor = internal.supervisor;
         options.inherited_tokens = inherited_tokens;
         options.start_phase = phase;
