@@ -428,7 +428,7 @@ fn policies_and_status_describe_the_node() {
     let policies = server.json(&["policy", "list"]);
     let expected = json!({
         "name": "api", "limits": ["10/min", "1000/hour"], "shadow_limits": [], "on_failure": "deny",
-        "durability": "process", "shadow": false, "overrides": 0, "tiers": [], "timezone": "UTC",
+        "durability": "fsync", "shadow": false, "overrides": 0, "tiers": [], "timezone": "UTC",
         "block_for_ms": null, "max_pause_ms": null, "max_ttl_ms": null, "store_keys": false,
         "max_keys": null, "secret_keys": false,
     });
@@ -440,7 +440,7 @@ fn policies_and_status_describe_the_node() {
         ("grants", json!(1)),
         ("keys", json!(1)),
         ("storage", json!("ok")),
-        ("durability", json!({"none": 0, "process": 2, "fsync": 0})),
+        ("durability", json!({"none": 0, "process": 1, "fsync": 1})),
     ] {
         assert_eq!(status[name], expected, "{name} in {status}");
     }
