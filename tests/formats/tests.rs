@@ -53,7 +53,7 @@ fn check(digits: &str, json: &str) -> SerdeFormats {
         file: "shapes".into(),
     };
     let formats = SerdeFormats::default();
-    formats.check_vector::<Option<Vec<Shape>>>(&vector, crate::decode_exactly);
+    formats.check_vector::<Option<Vec<Shape>>>(&vector, decode_exactly);
     formats
 }
 
