@@ -1,8 +1,8 @@
-//! The headers `RateLimit`, `RateLimit-Policy` and `Retry-After`.
+//! The headers that the layer adds to a response.
 
 use std::time::Duration;
 
-use http::header::{HeaderValue, RETRY_AFTER};
+use http::header::{CACHE_CONTROL, HeaderValue, RETRY_AFTER};
 use http::{HeaderMap, Response};
 use ratelimit_core::decision::Decision;
 use ratelimit_core::types::{HeaderStyle, Quota, QuotaUsage, Source, ceil_seconds, render_quotas};
@@ -64,6 +64,19 @@ const fn has_quota(decision: &Decision) -> bool {
 pub(super) fn add_retry_after(headers: &mut HeaderMap, retry_after: Duration) {
     let seconds = ceil_seconds(ceil_millis(retry_after));
     headers.entry(RETRY_AFTER).or_insert_with(|| seconds.into());
+}
+
+/// Keeps a cache from serving one caller's rejection to the next.
+pub(super) fn forbid_caching(headers: &mut HeaderMap) {
+    // CDNs prefer their own headers, such as `CDN-Cache-Control` (RFC 9213), to `Cache-Control`.
+    const ENDINGS: [&str; 3] = ["cache-control", "surrogate-control", "expires"];
+    let is_for_caches = |name: &str| ENDINGS.iter().any(|ending| name.ends_with(ending));
+    let names = headers.keys().filter(|name| is_for_caches(name.as_str()));
+    let names: Vec<_> = names.cloned().collect();
+    for name in names {
+        headers.remove(name);
+    }
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
 }
 
 pub(super) fn ceil_millis(duration: Duration) -> u64 {

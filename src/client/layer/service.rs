@@ -18,7 +18,8 @@ use tower_service::Service;
 use super::admitted::{Admitted, Target};
 use super::body::{BoxError, RejectionBody, ResponseBody, box_body};
 use super::headers::{
-    BlockedRequest, MIN_RETRY_AFTER, add_quota_headers, add_retry_after, retry_after,
+    BlockedRequest, MIN_RETRY_AFTER, add_quota_headers, add_retry_after, forbid_caching,
+    retry_after,
 };
 use super::key::KeyExtractor;
 use super::rejection::{Protocol, Rejection, RejectionCause};
@@ -202,7 +203,8 @@ impl RateLimitLayer {
     /// some [causes](RejectionCause), return [`Rejection::response`].
     ///
     /// The layer then adds the `RateLimit` headers to a denial. It adds `Retry-After` to a denial or
-    /// an outage, unless the response has that header.
+    /// an outage, unless the response has that header. Every rejection gets `Cache-Control:
+    /// no-store`, in place of any other header for caches.
     ///
     /// ```
     /// use axum::Json;
@@ -336,6 +338,7 @@ impl LayerConfig {
             cause,
             protocol: self.protocol,
         });
+        forbid_caching(response.headers_mut());
         if let RejectionCause::Unavailable { retry_after } = cause {
             add_retry_after(response.headers_mut(), retry_after);
         }

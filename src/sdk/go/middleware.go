@@ -35,14 +35,15 @@ type Middleware struct {
 	// still gets Retry-After.
 	OmitHeaders bool
 
-	// OnDenied writes the response to a denied request. The rate limit headers are
-	// already set when it runs. The default is WriteDenial. If your hook only logs
-	// the denial, it must call WriteDenial afterwards.
+	// OnDenied is called for each denied request, and may write the response. The
+	// rate limit headers are already set when it runs. If it writes nothing,
+	// WriteDenial answers the request.
 	OnDenied func(http.ResponseWriter, *http.Request, Denial)
 
-	// OnError writes the response to a request that could not be checked. It
-	// receives the error that Client returned. By default, the status is 503 if
-	// IsTemporary is true of the error, 400 if IsCallerError is, and 500 otherwise.
+	// OnError is called for each request that could not be checked, and may write
+	// the response. It receives the error that Client returned. If it writes nothing,
+	// the status is 503 if IsTemporary is true of the error, 400 if IsCallerError is,
+	// and 500 otherwise.
 	//
 	// If the request's context has ended, the middleware answers 503 without calling
 	// OnError. A caller therefore cannot get past a hook that allows requests by
@@ -52,12 +53,6 @@ type Middleware struct {
 
 // Wrap returns a handler that checks each request, and passes the allowed requests to next.
 func (m Middleware) Wrap(next http.Handler) http.Handler {
-	if m.OnDenied == nil {
-		m.OnDenied = WriteDenial
-	}
-	if m.OnError == nil {
-		m.OnError = writeError
-	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		m.serve(w, r, next)
 	})
@@ -76,18 +71,18 @@ func (m Middleware) serve(w http.ResponseWriter, r *http.Request, next http.Hand
 		if r.Context().Err() != nil {
 			writeStatus(w, http.StatusServiceUnavailable)
 		} else {
-			m.OnError(w, r, err)
+			reject(w, r, err, m.OnError, writeError)
 		}
 		return
 	}
 
 	result := admission.AtomicDecision
-	m.setHeaders(w, result)
+	ctx := m.setHeaders(r.Context(), w, result)
 	if !result.Allowed {
-		m.OnDenied(w, r, NewDenial(checks, result))
+		reject(w, r, NewDenial(checks, result), m.OnDenied, WriteDenial)
 		return
 	}
-	serveWithContext(ContextWithDecision(r.Context(), result), w, r, next)
+	serveWithContext(ContextWithDecision(ctx, result), w, r, next)
 }
 
 // WriteError answers a request whose handler has got err from a call of its own, such as
@@ -101,19 +96,24 @@ func (m Middleware) WriteError(w http.ResponseWriter, r *http.Request, err error
 		writeError(w, r, err)
 		return
 	}
-	admitted, _ := DecisionFromContext(r.Context())
-	shown := failure.Result
-	shown.Decisions = slices.Concat(admitted.Decisions, shown.Decisions)
-	m.setHeaders(w, shown)
+	m.setHeaders(r.Context(), w, failure.Result)
 	WriteDenial(w, r, NewDenial(nil, failure.Result))
 }
 
-func (m Middleware) setHeaders(w http.ResponseWriter, result AtomicDecision) {
+// shownKey finds the decisions that the response's headers already describe.
+type shownKey struct{}
+
+// setHeaders describes result together with the decisions of outer middleware. It returns the context
+// in which inner middleware finds them all.
+func (m Middleware) setHeaders(ctx context.Context, w http.ResponseWriter, result AtomicDecision) context.Context {
 	if m.OmitHeaders {
 		result.setRetryAfter(w.Header())
-	} else {
-		result.SetHeaders(w.Header())
+		return ctx
 	}
+	outer, _ := ctx.Value(shownKey{}).([]Decision)
+	result.Decisions = slices.Concat(outer, result.Decisions)
+	result.SetHeaders(w.Header())
+	return context.WithValue(ctx, shownKey{}, result.Decisions)
 }
 
 // serveWithContext has to give next a copy of r. It passes back what others look for in the original:
@@ -169,7 +169,7 @@ func withoutPort(address string) string {
 	if host, _, err := net.SplitHostPort(address); err == nil {
 		return host
 	}
-	return address
+	return strings.Trim(address, "[]")
 }
 
 // IsCallerError reports whether err was caused by an invalid key, or by a cost that exceeds the
@@ -199,7 +199,7 @@ func WriteDenial(w http.ResponseWriter, _ *http.Request, denial Denial) {
 	if denial.Result.DeniedByOutage() {
 		status = http.StatusServiceUnavailable
 	}
-	http.Error(w, denial.Message(), status)
+	writeRejection(w, status, denial.Message())
 }
 
 const invalidInputMessage = "The rate limit key or cost is missing or invalid. " +
@@ -212,10 +212,17 @@ func writeError(w http.ResponseWriter, _ *http.Request, err error) {
 		status = http.StatusServiceUnavailable
 		w.Header().Set("Retry-After", ceilSeconds(defaultRetryAfter))
 	case IsCallerError(err):
-		http.Error(w, invalidInputMessage, http.StatusBadRequest)
+		writeRejection(w, http.StatusBadRequest, invalidInputMessage)
 		return
 	}
 	writeStatus(w, status)
 }
 
-func writeStatus(w http.ResponseWriter, status int) { http.Error(w, http.StatusText(status), status) }
+func writeStatus(w http.ResponseWriter, status int) {
+	writeRejection(w, status, http.StatusText(status))
+}
+
+func writeRejection(w http.ResponseWriter, status int, message string) {
+	forbidCaching(w.Header())
+	http.Error(w, message, status)
+}

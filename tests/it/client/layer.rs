@@ -270,6 +270,45 @@ async fn one_hook_replaces_every_rejection_and_the_headers_stay() {
         let has = |name| response.headers().contains_key(name);
         assert_eq!(has("ratelimit"), matches!(status, 200 | 403), "{status}");
         assert_eq!(has("retry-after"), matches!(status, 403 | 502), "{status}");
+        assert_eq!(has("cache-control"), status != 200, "{status}");
+    }
+}
+
+#[tokio::test]
+async fn no_cache_may_store_a_rejection_whatever_its_hook_says() {
+    let (_server, client) = start().await;
+    let public = [
+        ("cache-control", "public"),
+        ("cdn-cache-control", "max-age=60"),
+        ("surrogate-control", "max-age=60"),
+    ];
+    let layer = RateLimitLayer::new(client, "api", API_KEY);
+    let layer = layer.on_rejection(move |rejection| (rejection.status(), public).into_response());
+    let response = send(&mut layer.layer(CountingService::default()), &[]).await;
+    assert_eq!(response.headers()["cache-control"], "no-store");
+    for (name, _) in &public[1..] {
+        assert!(!response.headers().contains_key(*name), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn nested_routers_and_fallbacks_count_once_and_keep_their_headers() {
+    let (_server, client) = start().await;
+    let page = async || ([("cache-control", "public")], "page");
+    let mut site = Router::new()
+        .nest("/v1", Router::new().route("/", axum::routing::get(page)))
+        .fallback(async move || (StatusCode::NOT_FOUND, page().await))
+        .layer(RateLimitLayer::new(client, "api", GlobalKey));
+    for (path, status, caching) in [
+        ("/v1", 200, "public"),
+        ("/missing", 404, "public"),
+        ("/v1", 429, "no-store"),
+        ("/missing", 429, "no-store"),
+    ] {
+        let request = Request::get(path).body(Body::empty()).unwrap();
+        let response = site.call(request).await.unwrap();
+        assert_eq!(response.status(), status);
+        assert_eq!(response.headers()["cache-control"], caching);
     }
 }
 

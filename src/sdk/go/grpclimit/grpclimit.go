@@ -70,21 +70,24 @@ type Interceptor struct {
 	OmitHeaders bool
 
 	// OnDenied returns the error with which a denied call fails. If it returns nil,
-	// the call proceeds. The default is to return the result of DenialError, which
-	// your hook must also do if it only logs the denial.
+	// the call fails with the result of DenialError. To let the call pass, return
+	// Proceed.
 	OnDenied func(context.Context, ratelimit.Denial) error
 
 	// OnError returns the error with which a call fails if it could not be checked.
-	// It receives the error that Client returned. If it returns nil, the call
-	// proceeds. By default, the code is Unavailable if ratelimit.IsTemporary is true
-	// of the error, InvalidArgument if ratelimit.IsCallerError is, and Internal
-	// otherwise.
+	// It receives the error that Client returned. If it returns nil, the code is
+	// Unavailable if ratelimit.IsTemporary is true of the error, InvalidArgument if
+	// ratelimit.IsCallerError is, and Internal otherwise. To let the call pass,
+	// return Proceed.
 	//
 	// If the call's context has ended, the call fails without OnError being called.
 	// A caller therefore cannot get past a hook that allows calls by setting a short
 	// deadline.
 	OnError func(context.Context, error) error
 }
+
+// Proceed is what a hook of an [Interceptor] returns to let a rejected call reach its handler.
+var Proceed = errors.New("let the call proceed")
 
 // Unary checks a unary call, and runs its handler if the call is allowed. It is a
 // [grpc.UnaryServerInterceptor], so pass it to [grpc.ChainUnaryInterceptor].
@@ -192,20 +195,29 @@ func (i Interceptor) refusal(ctx context.Context, checks []ratelimit.Check, resu
 	if ctx.Err() != nil {
 		return status.FromContextError(ctx.Err()).Err()
 	}
-	if err != nil {
-		if i.OnError != nil {
-			return i.OnError(ctx, err)
-		}
-		return errorStatus(err)
-	}
-
 	switch {
-	case result.Allowed:
-		return nil
-	case i.OnDenied != nil:
-		return i.OnDenied(ctx, ratelimit.NewDenial(checks, result))
+	case err != nil:
+		return askHook(ctx, err, i.OnError, errorStatus)
+	case !result.Allowed:
+		return askHook(ctx, ratelimit.NewDenial(checks, result), i.OnDenied, DenialError)
 	default:
-		return DenialError(ratelimit.NewDenial(checks, result))
+		return nil
+	}
+}
+
+// askHook returns the error of a rejected call, or nil if hook lets it proceed.
+func askHook[Cause any](ctx context.Context, cause Cause, hook func(context.Context, Cause) error, defaultError func(Cause) error) error {
+	var chosen error
+	if hook != nil {
+		chosen = hook(ctx, cause)
+	}
+	switch {
+	case chosen == nil:
+		return defaultError(cause)
+	case errors.Is(chosen, Proceed):
+		return nil
+	default:
+		return chosen
 	}
 }
 

@@ -149,6 +149,11 @@ func TestStatusCodes(t *testing.T) {
 	custom := perUser(t, "three", cluster.Endpoints, ratelimit.Fail)
 	custom.OnDenied = func(context.Context, ratelimit.Denial) error { return status.Error(codes.PermissionDenied, "") }
 	custom.OnError = func(context.Context, error) error { return status.Error(codes.Unauthenticated, "") }
+	logging, lenient := custom, custom
+	logging.OnDenied = func(context.Context, ratelimit.Denial) error { return nil }
+	logging.OnError = func(context.Context, error) error { return nil }
+	lenient.OnDenied = func(context.Context, ratelimit.Denial) error { return grpclimit.Proceed }
+	lenient.OnError = func(context.Context, error) error { return grpclimit.Proceed }
 	for _, c := range []struct {
 		name  string
 		limit grpclimit.Interceptor
@@ -163,6 +168,10 @@ func TestStatusCodes(t *testing.T) {
 		{"no room", grpclimit.Interceptor{Client: fullLimiter{}, Checks: custom.Checks}, "u", codes.Unavailable},
 		{"OnDenied", custom, "abuser", codes.PermissionDenied},
 		{"OnError", custom, "", codes.Unauthenticated},
+		{"OnDenied that only logs", logging, "abuser", codes.ResourceExhausted},
+		{"OnError that only logs", logging, "", codes.InvalidArgument},
+		{"OnDenied that proceeds", lenient, "abuser", codes.OK},
+		{"OnError that proceeds", lenient, "", codes.OK},
 	} {
 		app := serve(t, c.limit)
 		for kind, call := range kinds {
@@ -175,7 +184,7 @@ func TestStatusCodes(t *testing.T) {
 
 func TestShortDeadlineDoesNotBypassTheLimit(t *testing.T) {
 	limit := perUser(t, "three", cluster.Endpoints, ratelimit.Allow)
-	limit.OnError = func(context.Context, error) error { return nil }
+	limit.OnError = func(context.Context, error) error { return grpclimit.Proceed }
 	for timeout := time.Microsecond; timeout < 10*time.Millisecond; timeout *= 2 {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		limit.Checks = func(context.Context, string, any) []ratelimit.Check {

@@ -12,7 +12,7 @@ from support import TIMEOUT, Blocking
 
 from distributed_rate_limiter import AsyncClient, Check, Client, Rule, asgi, wsgi
 
-HEADERS = ("ratelimit", "ratelimit-policy", "retry-after")
+HEADERS = ("ratelimit", "ratelimit-policy", "retry-after", "cache-control")
 
 
 def send_request(client: Client | Blocking, checks: Any, handler: Callable[[], None]) -> Any:

@@ -87,7 +87,7 @@ def serve(throttles: Sequence[type]) -> Callable[[Call], Answer]:
     return send
 
 
-def throttle(base: str, num_proxies: int | None = None, **attributes: Any) -> Scenario:
+def throttle(base: str, num_proxies: int | None = 1, **attributes: Any) -> Scenario:
     def scenario(store: Store) -> list[Answer]:
         module = configure(store, NUM_PROXIES=num_proxies)
         subclass = type("Throttle", (getattr(module, base),), attributes)
@@ -105,7 +105,7 @@ def default_classes(store: Store) -> list[Answer]:
 
     module = OURS if store.is_ours else THEIRS
     names = [f"{module}.AnonRateThrottle", f"{module}.UserRateThrottle"]
-    configure(store, DEFAULT_THROTTLE_CLASSES=names)
+    configure(store, DEFAULT_THROTTLE_CLASSES=names, NUM_PROXIES=1)
     return list(map(serve(api_settings.DEFAULT_THROTTLE_CLASSES), TRAFFIC))
 
 
@@ -134,7 +134,12 @@ CASES = [
     ),
     Case("DEFAULT_THROTTLE_CLASSES", default_classes),
     Case("NUM_PROXIES", throttle("UserRateThrottle", num_proxies=0)),
-    Case("NUM_PROXIES", throttle("UserRateThrottle", num_proxies=1)),
+    Case("NUM_PROXIES", throttle("UserRateThrottle", num_proxies=2)),
+    Case(
+        "NUM_PROXIES",
+        throttle("AnonRateThrottle", num_proxies=None),
+        "Without this setting, `X-Forwarded-For` is ignored, because any caller can forge it.",
+    ),
     Case("rate", two_rates_in_one_scope),
     subclass_case(rate="0/hour"),
     subclass_case(scope="uploads"),
@@ -170,6 +175,17 @@ def test_concurrent_requests_get_exactly_the_limit(store: Store) -> None:
     send = serve([configure(store).UserRateThrottle])
     with ThreadPoolExecutor(8) as pool:
         assert sum(answer.admitted for answer in pool.map(send, [Call()] * 24)) == 2
+
+
+@pytest.mark.parametrize(
+    ("num_proxies", "forwarded_for"), [(None, "198.51.100.{}"), (1, "192.0.2.1:4000{}")]
+)
+def test_neither_a_forged_header_nor_a_port_makes_a_new_client(
+    store: Store, num_proxies: int | None, forwarded_for: str
+) -> None:
+    send = serve([configure(store, NUM_PROXIES=num_proxies).AnonRateThrottle])
+    answers = [send(Call(forwarded_for=forwarded_for.format(index))) for index in range(3)]
+    assert [answer.admitted for answer in answers] == [True, False, False]
 
 
 @pytest.mark.parametrize(("mode", "status"), [("raise", 503), ("deny", 503), ("allow", 200)])

@@ -77,7 +77,7 @@ export class RateLimitExceededError extends RateLimiterError {
   readonly status: 429 | 503;
   /** The same as `status`. Error handlers differ in which of the two they read. */
   readonly statusCode: 429 | 503;
-  /** The `Retry-After` header, which the default error handlers of Express and Fastify send. */
+  /** `Retry-After` and `Cache-Control`, which the error handlers of Express and Fastify send. */
   readonly headers: Readonly<Record<string, string>>;
   /** The denial, with a decision for each check. */
   readonly result: AtomicDecision;
@@ -96,7 +96,7 @@ export class RateLimitExceededError extends RateLimiterError {
     this.retryAfterMs = retryAfterMs;
     this.status = status;
     this.statusCode = status;
-    this.headers = retryAfterHeader(this.retryAfterMs);
+    this.headers = rejectionHeaders(this.retryAfterMs);
   }
 
   /** Returns the response for your caller. Hono's default error handler sends it. */
@@ -116,7 +116,7 @@ export class UnavailableError extends RateLimiterError {
   readonly status = 503;
   /** The same as `status`. Error handlers differ in which of the two they read. */
   readonly statusCode = 503;
-  /** The `Retry-After` header, which the default error handlers of Express and Fastify send. */
+  /** `Retry-After` and `Cache-Control`, which the error handlers of Express and Fastify send. */
   readonly headers: Readonly<Record<string, string>>;
   /** The milliseconds until a retry can succeed, or 0 if that is unknown. */
   readonly retryAfterMs: number;
@@ -133,7 +133,7 @@ export class UnavailableError extends RateLimiterError {
     super(message, details);
     this.retryAfterMs = details.retryAfterMs ?? 0;
     this.failsClosed = details.failsClosed ?? false;
-    this.headers = retryAfterHeader(this.retryAfterMs);
+    this.headers = rejectionHeaders(this.retryAfterMs);
   }
 
   /** Returns the response for your caller. Hono's default error handler sends it. */
@@ -215,9 +215,9 @@ brand(UnknownReservationError, "UnknownReservationError");
 brand(PoliciesChangedError, "PoliciesChangedError");
 brand(ProtocolError, "ProtocolError");
 
-function retryAfterHeader(retryAfterMs: number): Record<string, string> {
+function rejectionHeaders(retryAfterMs: number): Record<string, string> {
   const seconds = Math.max(1, Math.ceil(retryAfterMs / 1000));
-  return { "Retry-After": String(seconds) };
+  return { "Retry-After": String(seconds), "Cache-Control": "no-store" };
 }
 
 /** Whether `error` is a denial or an outage, and so describes its own HTTP response. */

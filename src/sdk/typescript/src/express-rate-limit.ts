@@ -19,6 +19,7 @@ import {
   Refunds,
   storeKey,
 } from "./store.js";
+import { UnnamedLimiters } from "./unnamed-limiters.js";
 import { type OptionTypes, validateClient, validateOptions } from "./validation.js";
 
 /** The options of a {@link RateLimitStore}. */
@@ -33,8 +34,10 @@ export interface StoreOptions {
    */
   policy?: string;
   /**
-   * Text that is put in front of every key. Give two limiters different prefixes if they have the
-   * same policy or the same window, but must not share their counts. The default is empty.
+   * Text that is put in front of every key. Limiters with the same prefix share their counts if
+   * they have the same policy or the same window.
+   *
+   * Without a prefix or a policy, each limiter that you create at start-up has its own counts.
    */
   prefix?: string;
 }
@@ -110,6 +113,7 @@ export class RateLimitStore implements Store {
     const request: CountedRequest = { key, isRefunded: false };
     // This must precede the first `await`, to take effect in the caller.
     if (this.#mayRefund()) this.#currentRequest.enterWith(request);
+    UnnamedLimiters.of(this.#client).endStartUp();
     try {
       await this.#changes.get(key);
       request.count = await this.#counter(key).increment();
@@ -187,7 +191,10 @@ export class RateLimitStore implements Store {
       );
     }
     // Different windows need different names, or each would be taken for a change of the other.
-    const policy = configured ?? `express-${isLimitHidden ? "hits-" : ""}${windowMs}`;
+    const kind = `express-${isLimitHidden ? "hits-" : ""}${windowMs}`;
+    const isNamed = configured !== undefined || this.#options.prefix !== undefined;
+    const mark = isNamed ? "" : UnnamedLimiters.of(this.#client).nextMark(kind);
+    const policy = configured ?? kind + mark;
     this.prefix = `${policy}:${prefix}`;
 
     // A node groups keys that are IPv6 addresses by network, which would override `ipv6Subnet`.

@@ -20,6 +20,7 @@ import {
   type Rule,
   type Verdict,
 } from "./middleware.js";
+import { forbidCaching, type ResponseHeaders } from "./response-headers.js";
 
 export type { Computed, Denial, Limiter, MiddlewareOptions, Rejection, Rule };
 
@@ -55,7 +56,7 @@ export function rateLimit(
   rules: Rule<Request> | readonly Rule<Request>[],
   options: RateLimitOptions = {},
 ): RequestHandler {
-  const evaluate = createEvaluator(limiter, rules, options);
+  const evaluate = createEvaluator(limiter, rules, options, (key, req) => key === req.ip);
   const { onRejected = sendMessage } = options;
   return async (req, res, next) => {
     // A response that is pipelined behind another one is not told of a hang-up, but its socket is.
@@ -74,15 +75,25 @@ export function rateLimit(
       res.locals.rateLimit = decision;
       if (rejection) {
         res.status(rejection.status);
+        forbidCaching(headersOf(res));
         await onRejected(rejection, req, res, next);
         return;
       }
     } catch (error) {
       await verdict?.release?.();
+      if (!res.headersSent) forbidCaching(headersOf(res));
       // Express 4 does not handle rejected promises.
       return next(error);
     }
     next();
+  };
+}
+
+function headersOf(res: ServerResponse): ResponseHeaders {
+  return {
+    names: () => res.getHeaderNames(),
+    set: (name, value) => res.setHeader(name, value),
+    delete: (name) => res.removeHeader(name),
   };
 }
 

@@ -19,6 +19,7 @@ import {
   Refunds,
   storeKey,
 } from "./store.js";
+import { UnnamedLimiters } from "./unnamed-limiters.js";
 import { type OptionTypes, validateClient, validateOptions } from "./validation.js";
 
 /** How many of a process's latest hits can be refunded. */
@@ -44,7 +45,9 @@ interface LimiterOptions {
 export interface StoreOptions {
   /**
    * Text that is put in front of every key. Use it in place of the plugin's `nameSpace`, which the
-   * plugin does not pass to a store. The default is empty.
+   * plugin does not pass to a store.
+   *
+   * Without a prefix, each registration of the plugin has its own counts.
    */
   prefix?: string;
 }
@@ -66,14 +69,16 @@ export function createStore(client: Client, options: StoreOptions = {}): Fastify
   validateOptions("createStore", options, OPTION_TYPES);
   const shared = {
     client,
-    prefix: options.prefix ?? "",
     recentHits: new RecentHits(),
     refunds: new Refunds((message) => console.warn(message)),
     windows: new ComputedWindows(client),
   };
   return class extends Store {
     constructor(limiter: LimiterOptions) {
-      super(shared, limiter);
+      const kind = policyOf(limiter.timeWindow);
+      const isNamed = options.prefix !== undefined;
+      const mark = isNamed ? "" : UnnamedLimiters.of(client).nextMark(kind);
+      super({ ...shared, prefix: options.prefix ?? mark }, limiter);
     }
   };
 }
@@ -110,6 +115,7 @@ class Store implements FastifyRateLimitStore {
   }
 
   incr(key: string, callback: Callback, windowMs: number, max: number): void {
+    UnnamedLimiters.of(this.#shared.client).endStartUp();
     this.#respond(callback, async () => {
       const options = this.#counterOptions(key, windowMs, max);
       const counter = await this.#counter(options, { startsWindow: true });
@@ -146,9 +152,7 @@ class Store implements FastifyRateLimitStore {
   #counterOptions(clientKey: string, timeWindow: number, max: number): CounterOptions {
     const windowMs = parseWindow("timeWindow", timeWindow);
     return {
-      // Different windows need different names, or each would be taken for a change of the other.
-      // But a function could return a new window, and so get new counts, for every request.
-      policy: this.#isWindowComputed() ? "fastify" : `fastify-${windowMs}`,
+      policy: policyOf(this.#isWindowComputed() ? this.#limiter.timeWindow : windowMs),
       key: storeKey(this.#prefix + clientKey),
       limit: parseLimit("max", max),
       windowMs,
@@ -181,6 +185,14 @@ class Store implements FastifyRateLimitStore {
       callback,
     );
   }
+}
+
+/**
+ * Different windows need different names, or each would be taken for a change of the other. But a
+ * function could return a new window, and so get new counts, for every request.
+ */
+function policyOf(timeWindow: unknown): string {
+  return typeof timeWindow === "function" ? "fastify" : `fastify-${timeWindow}`;
 }
 
 /** Refuses the options that need a count of denials that outlives the window. */

@@ -17,6 +17,7 @@ import {
   type Rejection,
   type Rule,
 } from "./middleware.js";
+import { forbidCaching, type ResponseHeaders } from "./response-headers.js";
 import type { AtomicDecision } from "./types.js";
 
 export type { Computed, Denial, Limiter, MiddlewareOptions, Rejection, Rule };
@@ -55,11 +56,15 @@ export function rateLimit<E extends Env = Env>(
   rules: Rule<Context<E>> | readonly Rule<Context<E>>[],
   options: RateLimitOptions<E> = {},
 ): MiddlewareHandler<E> {
-  const evaluate = createEvaluator(limiter, rules, options);
+  const evaluate = createEvaluator(limiter, rules, options, isForwardedAddress);
   const { onRejected } = options;
   return async (c, next) => {
     const exchange = new Exchange(c);
-    const { headers, decision, rejection, release } = await evaluate(c, () => exchange.isOpen());
+    const verdict = await evaluate(c, () => exchange.isOpen()).catch((error) => {
+      forbidCaching(headersOf(c));
+      throw error;
+    });
+    const { headers, decision, rejection, release } = verdict;
     c.set("rateLimit", decision);
     try {
       if (rejection) {
@@ -76,8 +81,15 @@ export function rateLimit<E extends Env = Env>(
       if (!rejection && c.get("rateLimit")?.decisions.some(isBlocked)) delete headers.RateLimit;
       // Headers that are set earlier are lost if the handler returns a `Response` of its own.
       addHeaders(c, headers);
+      if (rejection || hasResponse(c.error)) forbidCaching(headersOf(c));
     }
   };
+}
+
+/** Hono has no setting for proxies, so applications take the address from this header. */
+function isForwardedAddress(key: string, c: Context): boolean {
+  const entries = c.req.header("x-forwarded-for")?.split(",") ?? [];
+  return entries.some((entry) => entry.trim() === key);
 }
 
 async function runHandler(c: Context, next: Next): Promise<void> {
@@ -89,6 +101,21 @@ async function runHandler(c: Context, next: Next): Promise<void> {
 /** `instanceof` is not enough, because Hono's adapter for Node replaces the global `Response`. */
 function isResponse(value: unknown): value is Response {
   return Object.prototype.toString.call(value) === "[object Response]";
+}
+
+function headersOf(c: Context): ResponseHeaders {
+  // The headers of a response can be immutable.
+  if (c.finalized) copyResponse(c, c.res.body);
+  const { headers } = c.res;
+  return {
+    names() {
+      const names: string[] = [];
+      headers.forEach((_value, name) => void names.push(name));
+      return names;
+    },
+    set: (name, value) => headers.set(name, value),
+    delete: (name) => headers.delete(name),
+  };
 }
 
 function addHeaders(c: Context, headers: Record<string, string>): void {

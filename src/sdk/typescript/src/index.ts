@@ -4,6 +4,7 @@
  * @module distributed-rate-limiter
  */
 
+export { withoutPort } from "./address.js";
 export type { PolicyFile } from "./client.js";
 export { Client } from "./client.js";
 export type { ErrorDetails, OutageDetails } from "./errors.js";

@@ -1,5 +1,6 @@
 // The part of the middleware that does not depend on a framework.
 
+import { withoutPort } from "./address.js";
 import { answerDenial, UNAVAILABLE } from "./denial-message.js";
 import { InvalidRequestError, type RateLimiterError, UnavailableError } from "./errors.js";
 import { rateLimitHeaders } from "./headers.js";
@@ -28,6 +29,9 @@ export interface Rule<Request> {
    * Returns the key that the request counts against. If the key is missing, is empty or has more
    * than 256 bytes, the request is rejected with 400. To let a request without a key pass, use
    * `skip`.
+   *
+   * If the key is the client's address, it counts without its port. Any other key counts as it is
+   * written.
    */
   key: Computed<Request, string | number | undefined>;
   /**
@@ -124,11 +128,16 @@ const RULE_TYPES: OptionTypes<Rule<unknown>> = {
 };
 const OPTION_TYPES = { headers: ["boolean", "undefined"], onRejected: ["function", "undefined"] };
 
-/** Validates the arguments of `rateLimit`, and returns a function that decides a request. */
+/**
+ * Validates the arguments of `rateLimit`, and returns a function that decides a request.
+ *
+ * @param isAddress Says whether a key is the address of the request's client.
+ */
 export function createEvaluator<Request>(
   limiter: Limiter,
   ruleOrRules: Rule<Request> | readonly Rule<Request>[],
   options: MiddlewareOptions,
+  isAddress: (key: string, request: Request) => boolean,
 ): (request: Request, isOpen: () => boolean) => Promise<Verdict> {
   const rules = [ruleOrRules].flat();
   validateClient("rateLimit", limiter, "admit");
@@ -145,7 +154,9 @@ export function createEvaluator<Request>(
       if (key === "") return { headers: {}, rejection: missingKey() };
       const check = await checkOf(rule, request, key);
       if (!check) return { headers: {}, rejection: { ...INVALID } };
-      checks.push(check);
+      const address = withoutPort(check.key);
+      const hasPort = address !== check.key && isAddress(check.key, request);
+      checks.push(hasPort ? { ...check, key: address } : check);
     }
     if (checks.length === 0) return { headers: {} };
 
@@ -221,7 +232,7 @@ async function decide(
   } catch (error) {
     if (error instanceof UnavailableError) {
       const rejection = { ...UNAVAILABLE, checks, error };
-      return { headers: { ...error.headers }, rejection };
+      return { headers: { "Retry-After": error.headers["Retry-After"] ?? "1" }, rejection };
     }
     if (error instanceof InvalidRequestError && NO_ROOM_ERRORS.includes(error.code)) {
       return { headers: { "Retry-After": "1" }, rejection: { ...UNAVAILABLE, checks, error } };

@@ -267,7 +267,7 @@ class Application {
       headers: { "content-type": "application/json" },
       body: JSON.stringify(step),
     });
-    const names = ["ratelimit", "ratelimit-policy", "retry-after"];
+    const names = ["ratelimit", "ratelimit-policy", "retry-after", "cache-control"];
     const headers = Object.fromEntries(names.map((name) => [name, response.headers.get(name)]));
     return { status: response.status, message: await response.text(), headers };
   }

@@ -81,6 +81,7 @@ async fn respond(mut app: Router) -> Value {
             "ratelimit": header("ratelimit"),
             "ratelimit-policy": header("ratelimit-policy"),
             "retry-after": header("retry-after"),
+            "cache-control": header("cache-control"),
         },
     })
 }

@@ -46,6 +46,7 @@ When they succeed again, it logs `rate limiter recovered` at the info level.
 from typing import TypeAlias
 
 from . import _types
+from ._address import without_port
 from ._async import AsyncClient, AsyncReservation, PendingReservation
 from ._errors import (
     InvalidRequestError,
@@ -149,6 +150,7 @@ __all__ = [  # noqa: RUF022 (the API reference has this order)
     "Verdict",
     "Limiter",
     "AsyncLimiter",
+    "without_port",
     # Naming a key
     "KeyRef",
     "KeyHash",

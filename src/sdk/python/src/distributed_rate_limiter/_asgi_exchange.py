@@ -16,7 +16,7 @@ from ._middleware import (
     Verdict,
     add_verdict_for,
     evaluate_async,
-    missing_headers,
+    response_headers,
 )
 
 Scope: TypeAlias = MutableMapping[str, Any]
@@ -125,7 +125,6 @@ def _decode(headers: Iterable[tuple[bytes, bytes]]) -> Iterable[tuple[str, str]]
 
 
 def _with_headers(start: Message, verdicts: list[Verdict]) -> Message:
-    headers = list(start.get("headers") or ())
-    for name, value in missing_headers(verdicts, _decode(headers)):
-        headers.append((name.lower().encode(), value.encode()))
-    return {**start, "headers": headers}
+    headers = response_headers(verdicts, _decode(start.get("headers") or ()))
+    encoded = [(name.encode("latin-1").lower(), value.encode("latin-1")) for name, value in headers]
+    return {**start, "headers": encoded}

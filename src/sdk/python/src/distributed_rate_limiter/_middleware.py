@@ -8,6 +8,7 @@ from http import HTTPStatus
 from math import ceil, inf
 from typing import Any, Protocol
 
+from ._address import without_port
 from ._admission import Admission
 from ._arguments import require_optional_function, require_type
 from ._async import AsyncClient, AsyncReservation
@@ -26,6 +27,8 @@ _INVALID_INPUT_MESSAGE = (
     "The rate limit key or cost is missing or invalid. "
     "Send the API key or other identifier that this service expects, or a smaller request."
 )
+_CACHING_HEADERS = ("cache-control", "surrogate-control", "expires")
+"""How the names of these headers end. CDNs prefer their own, such as `CDN-Cache-Control`."""
 _TIME_UNITS = (("day", 86_400), ("hour", 3600), ("minute", 60))
 
 
@@ -72,7 +75,8 @@ class Rule:
     """A function that returns the request's key. If that is `None` or empty, the answer is 400.
 
     By default, the key is the caller's IP address. If the server reports none, as on a Unix socket,
-    the middleware raises `RuntimeError`.
+    the middleware raises `RuntimeError`. The caller's address counts without its port, and any
+    other key as it is written.
     """
     cost: int | Callable[[Any], int] = 1
     """The number of permits that a request takes, or a function that returns this number."""
@@ -272,19 +276,23 @@ def _from_raised(error: BaseException, with_headers: bool) -> Verdict | None:
     return None
 
 
-def missing_headers(
+def response_headers(
     verdicts: Sequence[Verdict], present: Iterable[tuple[str, str]]
 ) -> list[tuple[str, str]]:
-    """Returns the headers to add to a response that has the headers `present`.
+    """Returns all headers of a response to which the application has given the headers `present`.
 
     The `RateLimit` headers are lists, so ours may follow the application's own. `Retry-After`
     may appear only once.
     """
     headers = _combined_headers(verdicts)
-    existing = {(name.lower(), value) for name, value in present}
+    kept = list(present)
+    if not all(verdict.allowed for verdict in verdicts):
+        kept = [pair for pair in kept if not pair[0].lower().endswith(_CACHING_HEADERS)]
+        headers["Cache-Control"] = "no-store"
+    existing = {(name.lower(), value) for name, value in kept}
     if any(name == "retry-after" for name, _ in existing):
         headers.pop("Retry-After", None)
-    return [
+    return kept + [
         (name, value) for name, value in headers.items() if (name.lower(), value) not in existing
     ]
 
@@ -311,6 +319,8 @@ def _checks(rules: Iterable[Rule], request: object, address: str | None) -> list
         if key is None or key == "":  # `cost` and `limit` may rely on what the request lacks.
             checks.append(Check(rule.policy, ""))
             continue
+        if key == address:
+            key = without_port(key)
         cost = rule.cost(request) if callable(rule.cost) else rule.cost
         limit = rule.limit(request) if callable(rule.limit) else rule.limit
         checks.append(Check(rule.policy, key, cost, limit))

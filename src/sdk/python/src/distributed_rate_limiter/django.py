@@ -6,7 +6,7 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.http import JsonResponse
 
-from ._middleware import VERDICTS, BodyLength, Permits, Verdict, add_verdict_for, missing_headers
+from ._middleware import VERDICTS, BodyLength, Permits, Verdict, add_verdict_for, response_headers
 
 __all__ = ["ResponseMiddleware"]
 
@@ -32,8 +32,8 @@ class ResponseMiddleware:
         request.rate_limit_permits = held
         try:
             response = self._get_response(request)
-            for name, value in missing_headers(verdicts, response.items()):
-                response[name] = f"{response[name]}, {value}" if name in response else value
+            if verdicts:
+                _replace_headers(response, response_headers(verdicts, response.items()))
             while held and response.streaming:
                 stream = _AsyncStream if response.is_async else _SyncStream
                 response.streaming_content = stream(response, held.pop())
@@ -48,6 +48,13 @@ class ResponseMiddleware:
         if verdict is None:
             return None
         return JsonResponse({"detail": verdict.message}, status=verdict.status.value)
+
+
+def _replace_headers(response: Any, headers: list[tuple[str, str]]) -> None:
+    for name in list(response.headers):
+        del response[name]
+    for name, value in headers:
+        response[name] = f"{response[name]}, {value}" if name in response else value
 
 
 class _Stream:

@@ -1,19 +1,28 @@
-"""A FastAPI dependency that limits a route or a whole application.
+"""A FastAPI dependency that limits a route.
+
+FastAPI runs no dependency for mounted applications and static files. To limit a whole application,
+use `distributed_rate_limiter.asgi` instead.
 
 ```python
+from fastapi import Depends, FastAPI
 from distributed_rate_limiter import AsyncClient, Rule
 from distributed_rate_limiter.fastapi import RateLimit, ResponseMiddleware
-from fastapi import Depends, FastAPI
 
-limiter = AsyncClient(["http://127.0.0.1:7480"])
-per_user = Rule("demo", key=lambda request: request.headers.get("x-user"))
+limiter = AsyncClient()
+per_user = Rule("api", key=lambda request: request.headers.get("x-user"))
+per_address = Rule("per-address")
 app = FastAPI()
 app.add_middleware(ResponseMiddleware)
 
 
-@app.get("/", dependencies=[Depends(RateLimit(limiter, per_user))])
-async def hello():
+@app.get("/", dependencies=[Depends(RateLimit(limiter, per_user, per_address))])
+async def index():
     return "hello"
+
+
+@app.post("/login", dependencies=[Depends(RateLimit(limiter, Rule("login")))])
+async def login():
+    return "welcome"
 ```
 """
 

@@ -24,7 +24,8 @@ rates and keys that you have configured, but count in the cluster.
 """
 
 import functools
-from collections.abc import Sequence
+import logging
+from collections.abc import Callable, Sequence
 from http import HTTPStatus
 from typing import Any, ClassVar, NoReturn
 
@@ -35,6 +36,7 @@ from rest_framework import throttling
 from rest_framework.exceptions import APIException, Throttled
 from rest_framework.settings import api_settings
 
+from ._address import without_port
 from ._errors import UnavailableError
 from ._hosts import node_key, sliding_window
 from ._middleware import Limiter, Rule, Verdict, evaluate, validate_setup
@@ -97,9 +99,7 @@ class RateLimitThrottle(throttling.BaseThrottle):  # type: ignore[misc]  # The b
             )
 
         validate_setup(self.client, self.rules, self.on_rejected, self.headers, is_async=False)
-        address = request.META.get("REMOTE_ADDR")
-        if api_settings.NUM_PROXIES is not None:
-            address = self.get_ident(request)
+        address = _client_address(request, self.get_ident)
         verdict, permits = evaluate(self.client, self.rules, request, address, self.headers)
         if has_middleware:
             request.rate_limit_verdicts.append(verdict)
@@ -154,6 +154,12 @@ class SimpleRateThrottle(throttling.SimpleRateThrottle):  # type: ignore[misc]
         allowed: bool = self.throttle_success() if self._count() else self.throttle_failure()
         return allowed
 
+    def get_ident(self, request: Any) -> str:
+        """Returns the caller's address, from `X-Forwarded-For` only if `NUM_PROXIES` is set."""
+        if api_settings.NUM_PROXIES is None and "HTTP_X_FORWARDED_FOR" in request.META:
+            _warn_of_ignored_header()
+        return without_port(_client_address(request, super().get_ident))
+
     def throttle_success(self) -> bool:
         """Is called for each request that is within the limit, and returns true to allow it."""
         return True
@@ -194,6 +200,21 @@ class ScopedRateThrottle(throttling.ScopedRateThrottle, SimpleRateThrottle):  # 
 
     Anonymous callers are counted by their address.
     """
+
+
+def _client_address(request: Any, get_ident: Callable[[Any], str | None]) -> str:
+    """Without `NUM_PROXIES`, the framework's `get_ident` believes whatever the caller sends."""
+    if api_settings.NUM_PROXIES is None:
+        return request.META.get("REMOTE_ADDR") or ""
+    return get_ident(request) or ""
+
+
+@functools.cache
+def _warn_of_ignored_header() -> None:
+    logging.getLogger("distributed_rate_limiter").warning(
+        "rate limiter ignores X-Forwarded-For, so callers behind a proxy share its address; set "
+        "NUM_PROXIES in REST_FRAMEWORK to the number of your proxies, or to 0 if you have none"
+    )
 
 
 @functools.cache

@@ -27,7 +27,7 @@ from ._middleware import (
     Verdict,
     add_verdict_for,
     evaluate,
-    missing_headers,
+    response_headers,
     validate_setup,
 )
 
@@ -193,6 +193,6 @@ def _adding_headers(start_response: StartResponse, verdicts: list[Verdict]) -> S
     def start_with_headers(
         status: str, headers: list[tuple[str, str]], exc_info: Any = None
     ) -> Callable[[bytes], object]:
-        return start_response(status, [*headers, *missing_headers(verdicts, headers)], exc_info)
+        return start_response(status, response_headers(verdicts, headers), exc_info)
 
     return start_with_headers

@@ -2,13 +2,17 @@
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
+import http from "node:http";
 import { describe, type TestContext, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import plugin from "@fastify/rate-limit";
 import type { Client } from "distributed-rate-limiter";
 import { RateLimitStore } from "distributed-rate-limiter/express-rate-limit";
 import { createStore } from "distributed-rate-limiter/fastify-rate-limit";
+import express from "express";
 import { rateLimit } from "express-rate-limit";
-import { times, until } from "../support.js";
+import Fastify from "fastify";
+import { listen, times, until } from "../support.js";
 import { admitted, deploy, HOUR_MS, send, statusesOf } from "./compare.js";
 import { expressRateLimit, expressSlowDown } from "./express.js";
 import { fastifyRateLimit } from "./fastify.js";
@@ -83,6 +87,52 @@ export function describeStores({ client, connect, adminToken }: Servers): void {
       const shared = { store: new RateLimitStore(client), logger: SILENT_LOGGER };
       rateLimit(shared);
       assert.throws(() => rateLimit(shared), /already in use/);
+    });
+
+    test("keep two limiters of one window apart, alike in every process", async (t) => {
+      const key = randomUUID();
+      const keyGenerator = () => key;
+      const withExpress = async (client: Client) => {
+        const app = express();
+        for (const path of ["/pages", "/login"]) {
+          const store = new RateLimitStore(client);
+          const limiter = rateLimit({ limit: 2, windowMs: HOUR_MS, store, keyGenerator });
+          app.get(path, limiter, (_req, res) => res.end());
+        }
+        return app;
+      };
+      const withFastify = async (client: Client) => {
+        const app = Fastify({ pluginTimeout: 0 });
+        for (const path of ["/pages", "/login"]) {
+          app.register(async (scope) => {
+            const store = createStore(client);
+            await scope.register(plugin, { max: 2, timeWindow: HOUR_MS, store, keyGenerator });
+            scope.get(path, () => "");
+          });
+        }
+        await app.ready();
+        return app.routing;
+      };
+      for (const application of [withExpress, withFastify]) {
+        const start = async () => listen(t, http.createServer(await application(connect())));
+        const processes = await times(2, start);
+        const statuses = [];
+        for (const path of ["/pages", "/pages", "/login", "/login"]) {
+          for (const { url } of processes) statuses.push((await fetch(url + path)).status);
+        }
+        assert.deepEqual(statuses, [200, 200, 429, 429, 200, 200, 429, 429]);
+      }
+    });
+
+    test("give a limiter that is made for each request no fresh count", async (t) => {
+      const [key, client] = [randomUUID(), connect()];
+      const options = { limit: 1, windowMs: HOUR_MS, keyGenerator: () => key, validate: false };
+      const app = express().use(
+        (...args) => rateLimit({ ...options, store: new RateLimitStore(client) })(...args),
+        (_req, res) => res.end(),
+      );
+      const { url } = await listen(t, http.createServer(app));
+      assert.deepEqual([(await fetch(url)).status, (await fetch(url)).status], [200, 429]);
     });
 
     test("count keys as they are without a prefix", async (t) => {
