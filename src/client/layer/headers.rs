@@ -19,9 +19,10 @@ pub(super) fn retry_after(decision: &Decision) -> Option<Duration> {
     (!decision.allowed).then(|| decision.retry_after.max(MIN_RETRY_AFTER))
 }
 
-/// Adds the `RateLimit` headers of the decisions that have a quota.
+/// Adds the headers of the decisions that have a quota, to those that inner layers have added.
 pub(super) fn add_quota_headers<'a, B>(
     response: &mut Response<B>,
+    style: HeaderStyle,
     policies: impl IntoIterator<Item = &'a str>,
     decisions: &[Decision],
 ) {
@@ -45,12 +46,31 @@ pub(super) fn add_quota_headers<'a, B>(
             }),
         })
         .collect();
-    render_quotas(&quotas, HeaderStyle::Ietf, |name, value| {
-        // Both headers are lists, to which an inner layer may already have added its own limit.
-        if let Ok(value) = HeaderValue::try_from(value) {
+    let mut single_limit = HeaderMap::new();
+    render_quotas(&quotas, style, |name, value| {
+        let Ok(value) = HeaderValue::try_from(value) else {
+            return;
+        };
+        // The IETF's headers are lists.
+        if name.starts_with("x-") {
+            single_limit.insert(name, value);
+        } else {
             headers.append(name, value);
         }
     });
+
+    // The `X-RateLimit` headers describe the limit that has denied, or has the fewest permits left.
+    let is_denied = decisions.iter().any(|decision| !decision.allowed);
+    if is_denied || remaining(&single_limit) < remaining(headers) {
+        headers.extend(single_limit);
+    }
+}
+
+/// Without the header, there is no limit.
+fn remaining(headers: &HeaderMap) -> u64 {
+    let value = headers.get("x-ratelimit-remaining");
+    let number = value.and_then(|value| value.to_str().ok()?.parse().ok());
+    number.unwrap_or(u64::MAX)
 }
 
 const fn has_quota(decision: &Decision) -> bool {
@@ -93,7 +113,7 @@ mod tests {
             let mut decision = Decision::deny(100, Duration::from_millis(retry_after_ms));
             decision.reset_after = Duration::from_secs(60);
             let mut response = Response::new(());
-            add_quota_headers(&mut response, ["api"], &[decision]);
+            add_quota_headers(&mut response, HeaderStyle::Ietf, ["api"], &[decision]);
             add_retry_after(response.headers_mut(), retry_after(&decision).unwrap());
             let headers = response.headers();
             assert_eq!(headers["ratelimit"], format!("\"api\";r=0;t={expected}"));

@@ -12,6 +12,7 @@ use http_body::Body;
 use ratelimit_core::api::{Admission, BoxFuture, Error, RateLimiter, logs_failures};
 use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::Limits;
+use ratelimit_core::types::HeaderStyle;
 use tower_layer::Layer;
 use tower_service::Service;
 
@@ -92,7 +93,7 @@ struct LayerConfig {
     cost: RequestFn<u64>,
     skip: RequestFn<bool>,
     limits: RequestFn<Option<Limits>>,
-    sends_headers: bool,
+    header_style: HeaderStyle,
     protocol: Protocol,
     on_rejection: RejectionFn,
     /// `None` if the limiter has a log of its own.
@@ -118,7 +119,7 @@ impl RateLimitLayer {
                 cost: Arc::new(|_| 1),
                 skip: Arc::new(|_| false),
                 limits: Arc::new(|_| None),
-                sends_headers: true,
+                header_style: HeaderStyle::Ietf,
                 protocol: Protocol::Http,
                 on_rejection: Arc::new(|rejection| rejection.response().map(box_body)),
                 log,
@@ -175,8 +176,19 @@ impl RateLimitLayer {
     /// Sets whether responses get the `RateLimit` and `RateLimit-Policy` headers, as they do by
     /// default. A denial always gets `Retry-After`.
     #[must_use]
-    pub fn headers(mut self, enabled: bool) -> Self {
-        Arc::make_mut(&mut self.config).sends_headers = enabled;
+    pub fn headers(self, enabled: bool) -> Self {
+        self.header_style(if enabled {
+            HeaderStyle::Ietf
+        } else {
+            HeaderStyle::None
+        })
+    }
+
+    /// Chooses between the IETF's headers, which are the default, and the `X-RateLimit` headers, as
+    /// a node's setting `headers` does. This replaces an earlier call of [`headers`](Self::headers).
+    #[must_use]
+    pub fn header_style(mut self, style: HeaderStyle) -> Self {
+        Arc::make_mut(&mut self.config).header_style = style;
         self
     }
 
@@ -357,9 +369,9 @@ impl LayerConfig {
         if let Some(longest) = decisions.iter().filter_map(retry_after).max() {
             add_retry_after(response.headers_mut(), longest);
         }
-        if self.sends_headers {
+        if self.header_style != HeaderStyle::None {
             let policies = targets.iter().map(|target| target.policy.as_str());
-            add_quota_headers(response, policies, decisions);
+            add_quota_headers(response, self.header_style, policies, decisions);
         }
     }
 }

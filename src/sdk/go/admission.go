@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -21,20 +23,97 @@ type Admission struct {
 	// can write admission.Allowed.
 	AtomicDecision
 
-	reservation *Reservation // nil unless it holds permits
+	hold         *hold      // nil unless it holds permits or can be refunded
+	deniesRefund bool       // if its checks were not Refundable
+	outer        *Admission // that of outer middleware, if any
+}
+
+// A hold closes a request's reservation when the request and all work that keeps it have ended.
+type hold struct {
+	reservation *Reservation
+	holders     atomic.Int64
+	endRequest  func()
+	isRefunded  atomic.Bool
+}
+
+// addHolder returns the function that removes the holder again.
+func (h *hold) addHolder() func() {
+	h.holders.Add(1)
+	return sync.OnceFunc(func() {
+		if r := h.reservation; h.holders.Add(-1) == 0 {
+			start := time.Now()
+			r.client.reporter.cleanupFinished(start, r.Close(), r.checks)
+		}
+	})
 }
 
 // Release gives back the request's concurrency permits, if it holds any. The request stays counted
 // against all other limits. You may call Release more than once, and also after Admit has returned
-// an error.
+// an error. While work keeps the permits (see [Admission.Keep]), they stay held.
 //
 // Release waits for the node's answer, for at most the client's timeout, so that the same caller's
 // next request finds the permit free. If it fails, the client logs a warning.
 func (a Admission) Release() {
-	if r := a.reservation; r != nil {
-		start := time.Now()
-		r.client.reporter.cleanupFinished(start, r.Close(), r.checks)
+	if a.hold != nil {
+		a.hold.endRequest()
 	}
+}
+
+// Keep holds the request's concurrency permits, including those of outer middleware, for work that
+// outlasts its handler. Call it before the handler returns, and call release when the work is over.
+// If you never do, the permits are released after an hour.
+func (a Admission) Keep() (release func()) {
+	var removals []func()
+	for layer := &a; layer != nil; layer = layer.outer {
+		if layer.hold != nil {
+			removals = append(removals, layer.hold.addHolder())
+		}
+	}
+	removeAll := func() {
+		for _, remove := range removals {
+			remove()
+		}
+	}
+	timer := time.AfterFunc(defaultMaxHold, removeAll)
+	return func() {
+		timer.Stop()
+		removeAll()
+	}
+}
+
+// Refund gives back the request's cost under all of its checks, and its concurrency permits. Call it
+// before the handler returns, or while you [Admission.Keep] the request. Only the first call has an
+// effect, and the headers still show the count from before it.
+//
+// Refund returns [ErrInvalidRequest] unless a check was [Refundable]. Its other errors are those of
+// [Reservation.Cancel].
+func (a Admission) Refund(ctx context.Context) error {
+	if a.deniesRefund {
+		return invalid("bad-request", "the request cannot be refunded; give a check the option Refundable")
+	}
+	if a.hold == nil || a.hold.isRefunded.Swap(true) {
+		return nil
+	}
+	return a.hold.reservation.Cancel(ctx)
+}
+
+type admissionKey struct{}
+
+// AdmissionFromContext returns the admission of the request to which ctx belongs, with which a handler
+// can refund the request or keep its permits. If the request has passed several layers of middleware,
+// it is that of the innermost one. For an exempt request, it has no decisions, and nothing to refund.
+func AdmissionFromContext(ctx context.Context) Admission {
+	admission, _ := ctx.Value(admissionKey{}).(Admission)
+	return admission
+}
+
+// ContextWithAdmission returns a copy of ctx in which [AdmissionFromContext] finds admission. Use it
+// in your own middleware, with the zero Admission for an exempt request.
+func ContextWithAdmission(ctx context.Context, admission Admission) context.Context {
+	if outer, ok := ctx.Value(admissionKey{}).(Admission); ok {
+		admission.outer = &outer
+	}
+	return context.WithValue(ctx, admissionKey{}, admission)
 }
 
 type decisionKey struct{}
@@ -62,16 +141,25 @@ func ContextWithDecision(ctx context.Context, decision AtomicDecision) context.C
 func (c *Client) Admit(ctx context.Context, checks ...Check) (Admission, error) {
 	start := time.Now()
 	checks = slices.Clone(checks)
-	answer := c.check(ctx, checks, randomID())
+	isRefundable := slices.ContainsFunc(checks, func(check Check) bool { return check.isRefundable })
+	var answer reply
+	if isRefundable { // over HTTP, only a reservation can be refunded
+		answer = c.reserve(ctx, checks, reserveConfig{maxHold: defaultMaxHold})
+	} else {
+		answer = c.check(ctx, checks, randomID())
+	}
 	result, err := c.conclude(OperationCheckAll, checks, start, answer.result, answer.err)
+	admission := Admission{AtomicDecision: result, deniesRefund: !isRefundable}
 	if answer.token == "" {
-		return Admission{AtomicDecision: result}, err
+		return admission, err
 	}
 
 	renewing, stopRenewing := context.WithCancel(context.Background())
 	r := &Reservation{client: c, token: answer.token, checks: checks, stopRenewing: stopRenewing}
 	go holdPermits(renewing, r, start, answer.ttl)
-	return Admission{AtomicDecision: result, reservation: r}, nil
+	admission.hold = &hold{reservation: r}
+	admission.hold.endRequest = admission.hold.addHolder()
+	return admission, nil
 }
 
 // holdPermits renews r until ctx ends. A request runs on even without its permits, so it needs no

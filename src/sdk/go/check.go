@@ -9,12 +9,13 @@ import (
 // A Check is a request for permits for one key under one policy. Create it with [NewCheck], and
 // pass it to a method that takes several checks, such as [Client.CheckAll] or [Client.Reserve].
 type Check struct {
-	policy, key string
-	cost        uint64
-	limits      []string
+	policy, key  string
+	cost         uint64
+	limits       []string
+	isRefundable bool
 }
 
-// A CheckOption sets the [Cost] or the inline [Limits] of a [Check].
+// A CheckOption sets the [Cost] or the inline [Limits] of a [Check], or makes it [Refundable].
 type CheckOption interface{ applyToCheck(*Check) }
 
 type costOption uint64
@@ -24,6 +25,15 @@ func (o costOption) applyToCheck(check *Check) { check.cost = uint64(o) }
 // Cost sets the number of permits that a check asks for. The default is 1. A cost of 0 counts
 // nothing.
 func Cost(cost uint64) CheckOption { return costOption(cost) }
+
+type refundableOption struct{}
+
+func (refundableOption) applyToCheck(check *Check) { check.isRefundable = true }
+
+// Refundable lets a handler call [Admission.Refund]. If one of a request's checks has this option,
+// all of them can be refunded. The request is then a reservation, so it takes a second round trip
+// when it ends. Only middleware and [Client.Admit] read this option.
+func Refundable() CheckOption { return refundableOption{} }
 
 // A LimitsOption is the result of [Limits]. It is both a [CheckOption] and a [UsageOption].
 type LimitsOption struct{ limits []string }

@@ -207,8 +207,20 @@ func (r *runner) start(s step) {
 // request passes a request through the middleware.
 func (r *runner) request(s step) (object, error) {
 	limit := limitBy(r.client, s.checks()...)
+	limit.Headers = map[string]ratelimit.HeaderStyle{
+		"x-ratelimit": ratelimit.HeadersXRateLimit,
+		"both":        ratelimit.HeadersBoth,
+		"none":        ratelimit.HeadersNone,
+	}[s.Headers]
 	if s.Hold == "" {
-		return responseObject(call(limit.Wrap(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})))), nil
+		var err error
+		response := call(limit.Wrap(http.HandlerFunc(func(_ http.ResponseWriter, request *http.Request) {
+			if ctx := request.Context(); s.Refund != nil && *s.Refund {
+				admission := ratelimit.AdmissionFromContext(ctx)
+				err = errors.Join(admission.Refund(ctx), admission.Refund(ctx))
+			}
+		})))
+		return responseObject(response), err
 	}
 
 	running := make(chan struct{})

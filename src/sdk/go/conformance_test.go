@@ -61,6 +61,8 @@ type step struct {
 	ID, As, Reservation string
 	Checks              []tableCheck
 	Costs               []uint64
+	Headers             string
+	Refund              *bool
 	Limits              []string
 	Tier                tableTier
 	Timezone, Note      string
@@ -112,7 +114,11 @@ func (s step) verify(got object, err error) error {
 func (s step) checks() []ratelimit.Check {
 	var checks []ratelimit.Check
 	for _, c := range s.Checks {
-		checks = append(checks, ratelimit.NewCheck(c.Policy, c.key(), c.options()...))
+		options := c.options()
+		if s.Refund != nil {
+			options = append(options, ratelimit.Refundable())
+		}
+		checks = append(checks, ratelimit.NewCheck(c.Policy, c.key(), options...))
 	}
 	return checks
 }

@@ -114,6 +114,8 @@ func TestNestedMiddlewareShowsEveryLimit(t *testing.T) {
 	client, key := newClient(t, cluster.Endpoints), newKey()
 	site := limitBy(client, ratelimit.NewCheck("five", key))
 	route := limitBy(client, ratelimit.NewCheck("api", key))
+	route.Headers = ratelimit.HeadersBoth
 	header := call(site.Wrap(route.Wrap(http.NotFoundHandler()))).Header()
 	equal(t, "policies", header.Get("RateLimit-Policy"), `"five";q=5;w=3600, "api";q=100;w=60`)
+	equal(t, "tightest limit", header.Get("X-RateLimit-Limit"), "5")
 }

@@ -13,6 +13,39 @@ import (
 // maxHeaderInteger is the largest integer of a structured field (RFC 9651).
 const maxHeaderInteger = 999_999_999_999_999
 
+// A HeaderStyle says which rate limit headers a response gets, like a node's setting headers. A denial
+// has Retry-After in every style.
+type HeaderStyle int
+
+const (
+	// HeadersIETF is RateLimit and RateLimit-Policy. It is the default.
+	HeadersIETF HeaderStyle = iota
+
+	// HeadersXRateLimit is X-RateLimit-Limit, X-RateLimit-Remaining and
+	// X-RateLimit-Reset. They describe the request's tightest limit, and the reset is
+	// in seconds from now.
+	HeadersXRateLimit
+
+	// HeadersBoth is both sets of headers.
+	HeadersBoth
+
+	// HeadersNone is neither set.
+	HeadersNone
+)
+
+// Set is like [AtomicDecision.SetHeaders], for the headers of this style.
+func (s HeaderStyle) Set(header http.Header, result AtomicDecision) {
+	if s == HeadersIETF || s == HeadersBoth {
+		setIETFHeaders(header, result.quotas())
+	}
+	if s == HeadersXRateLimit || s == HeadersBoth {
+		setXRateLimitHeaders(header, result.quotas())
+	}
+	if !result.Allowed {
+		header.Set("Retry-After", ceilSeconds(result.RetryAfter))
+	}
+}
+
 // quota is one item of RateLimit-Policy and, if it decided, of RateLimit.
 type quota struct {
 	namedLimit
@@ -85,9 +118,11 @@ func (r AtomicDecision) quotas() []quota {
 //
 // The headers leave out unlimited keys and degraded decisions. If a key is blocked or paused,
 // RateLimit lists only the policies under which it is blocked, and shows no remaining permits.
-func (r AtomicDecision) SetHeaders(header http.Header) {
+func (r AtomicDecision) SetHeaders(header http.Header) { HeadersIETF.Set(header, r) }
+
+func setIETFHeaders(header http.Header, quotas []quota) {
 	var policies, usages []string
-	for _, q := range r.quotas() {
+	for _, q := range quotas {
 		policy := fmt.Sprintf("%q;q=%d", q.Name, min(q.Limit, maxHeaderInteger))
 		if q.Window == 0 && q.Limit > 0 {
 			policy += `;qu="concurrent-requests"`
@@ -113,12 +148,16 @@ func (r AtomicDecision) SetHeaders(header http.Header) {
 	if usages != nil {
 		header.Set("RateLimit", strings.Join(usages, ", "))
 	}
-	r.setRetryAfter(header)
 }
 
-func (r AtomicDecision) setRetryAfter(header http.Header) {
-	if !r.Allowed {
-		header.Set("Retry-After", ceilSeconds(r.RetryAfter))
+func setXRateLimitHeaders(header http.Header, quotas []quota) {
+	if len(quotas) == 0 {
+		return
+	}
+	if d := slices.MinFunc(quotas, quota.compare).decision; d != nil {
+		header.Set("X-RateLimit-Limit", strconv.FormatUint(d.Limit, 10))
+		header.Set("X-RateLimit-Remaining", strconv.FormatUint(d.Remaining, 10))
+		header.Set("X-RateLimit-Reset", ceilSeconds(d.ResetAfter))
 	}
 }
 

@@ -15,8 +15,8 @@ import (
 // and Checks, and then call [Middleware.Wrap].
 //
 // The middleware passes an allowed request to your handler, and answers a denied request with 429.
-// It sets the RateLimit and RateLimit-Policy headers before your handler runs. The handler can
-// read the decision with [DecisionFromContext].
+// It sets the rate limit headers before your handler runs. The handler can read the decision with
+// [DecisionFromContext], and refund the request or keep its permit with [AdmissionFromContext].
 //
 // If a key has a concurrency limit, the request holds one permit until your handler returns or
 // panics, even if the caller hangs up earlier. To limit open WebSockets, return from the handler
@@ -31,8 +31,10 @@ type Middleware struct {
 	// limited.
 	Checks func(*http.Request) []Check
 
-	// OmitHeaders turns off the RateLimit and RateLimit-Policy headers. A denial
-	// still gets Retry-After.
+	// Headers chooses the rate limit headers. The default is HeadersIETF.
+	Headers HeaderStyle
+
+	// OmitHeaders turns off the rate limit headers, as HeadersNone does.
 	OmitHeaders bool
 
 	// OnDenied is called for each denied request, and may write the response. The
@@ -61,7 +63,7 @@ func (m Middleware) Wrap(next http.Handler) http.Handler {
 func (m Middleware) serve(w http.ResponseWriter, r *http.Request, next http.Handler) {
 	checks := m.Checks(r)
 	if len(checks) == 0 {
-		next.ServeHTTP(w, r)
+		serveWithContext(ContextWithAdmission(r.Context(), Admission{}), w, r, next)
 		return
 	}
 	admission, err := m.Client.Admit(r.Context(), checks...)
@@ -82,7 +84,8 @@ func (m Middleware) serve(w http.ResponseWriter, r *http.Request, next http.Hand
 		reject(w, r, NewDenial(checks, result), m.OnDenied, WriteDenial)
 		return
 	}
-	serveWithContext(ContextWithDecision(ctx, result), w, r, next)
+	ctx = ContextWithAdmission(ContextWithDecision(ctx, result), admission)
+	serveWithContext(ctx, w, r, next)
 }
 
 // WriteError answers a request whose handler has got err from a call of its own, such as
@@ -106,13 +109,13 @@ type shownKey struct{}
 // setHeaders describes result together with the decisions of outer middleware. It returns the context
 // in which inner middleware finds them all.
 func (m Middleware) setHeaders(ctx context.Context, w http.ResponseWriter, result AtomicDecision) context.Context {
-	if m.OmitHeaders {
-		result.setRetryAfter(w.Header())
+	if m.OmitHeaders || m.Headers == HeadersNone {
+		HeadersNone.Set(w.Header(), result)
 		return ctx
 	}
 	outer, _ := ctx.Value(shownKey{}).([]Decision)
 	result.Decisions = slices.Concat(outer, result.Decisions)
-	result.SetHeaders(w.Header())
+	m.Headers.Set(w.Header(), result)
 	return context.WithValue(ctx, shownKey{}, result.Decisions)
 }
 

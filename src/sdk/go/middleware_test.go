@@ -350,3 +350,33 @@ func TestHandlerAnswersItsOwnDenial(t *testing.T) {
 	equal(t, "RateLimit", header.Get("RateLimit"), "")
 	equal(t, "Retry-After", header.Get("Retry-After"), "60")
 }
+
+func TestWorkKeepsThePermitsOfEveryLayer(t *testing.T) {
+	client, key := newClient(t, cluster.Endpoints), newKey()
+	var first, second func()
+	handler := http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		admission := ratelimit.AdmissionFromContext(r.Context())
+		wantError(t, admission.Refund(r.Context()), ratelimit.ErrInvalidRequest, "Refundable")
+		first, second = admission.Keep(), admission.Keep()
+	})
+	site := limitBy(client, ratelimit.NewCheck("one-at-a-time", key))
+	route := limitBy(client, ratelimit.NewCheck("one-at-a-time", key+"-route"))
+	call(site.Wrap(route.Wrap(handler)))
+
+	held := func() uint64 { return used(t, "one-at-a-time", key) + used(t, "one-at-a-time", key+"-route") }
+	first()
+	first()
+	equal(t, "permits while work runs", held(), 2)
+	second()
+	equal(t, "permits afterwards", held(), 0)
+}
+
+func TestExemptRequestRefundsNoOuterLimit(t *testing.T) {
+	client, key := newClient(t, cluster.Endpoints), newKey()
+	handler := http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		check(t, ratelimit.AdmissionFromContext(r.Context()).Refund(r.Context()))
+	})
+	site := limitBy(client, ratelimit.NewCheck("five", key, ratelimit.Refundable()))
+	call(site.Wrap(limitBy(client).Wrap(handler)))
+	equal(t, "used", used(t, "five", key), 1)
+}

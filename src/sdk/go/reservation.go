@@ -18,6 +18,8 @@ import (
 // defaultTTL is the time to live that a node chooses, unless the policy's max_ttl is shorter.
 const defaultTTL = time.Minute
 
+const defaultMaxHold = time.Hour
+
 type reserveConfig struct {
 	ttl     *time.Duration // nil if the node is to choose
 	maxHold time.Duration
@@ -107,7 +109,7 @@ type Reservation struct {
 // ends or the call times out while the request is under way, the client finishes the request in the
 // background and cancels the reservation, unless you have passed an [ID].
 func (c *Client) Reserve(ctx context.Context, checks []Check, options ...ReserveOption) (*Reservation, error) {
-	cfg := reserveConfig{maxHold: time.Hour}
+	cfg := reserveConfig{maxHold: defaultMaxHold}
 	for _, option := range options {
 		option(&cfg)
 	}

@@ -11,6 +11,7 @@ use std::time::Duration;
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::response::IntoResponse;
 use axum::{BoxError, Json, Router};
+use distributed_rate_limiter::layer::HeaderStyle;
 use distributed_rate_limiter::policy::OnFailure;
 use distributed_rate_limiter::testing::Server;
 use distributed_rate_limiter::{
@@ -415,6 +416,20 @@ async fn nested_layers_each_report_their_own_limit() {
             ["\"other\";q=1;w=60", "\"api\";q=2;w=60"]
         );
         assert_eq!(values("retry-after").len(), retry_headers);
+    }
+}
+
+#[tokio::test]
+async fn nested_layers_send_the_x_ratelimit_headers_of_the_tightest() {
+    for (outer, inner) in [("api", "other"), ("other", "api")] {
+        let (_server, client) = start().await;
+        let layer = |policy| {
+            RateLimitLayer::new(client.clone(), policy, GlobalKey).header_style(HeaderStyle::Both)
+        };
+        let mut service = layer(outer).layer(layer(inner).layer(CountingService::default()));
+        let response = send(&mut service, &[]).await;
+        let limits = response.headers().get_all("x-ratelimit-limit");
+        assert_eq!(limits.iter().collect::<Vec<_>>(), ["1"]);
     }
 }
 

@@ -41,7 +41,8 @@ import (
 // [Interceptor.Unary] and [Interceptor.Stream].
 //
 // A denied call fails with the code ResourceExhausted. A handler can read the decision with
-// [ratelimit.DecisionFromContext].
+// [ratelimit.DecisionFromContext], and refund the call or keep its permit with
+// [ratelimit.AdmissionFromContext].
 //
 // The RateLimit and RateLimit-Policy headers are sent as header metadata. If a call fails before its
 // first response, they are sent as trailer metadata instead, because a caller's retry policy does
@@ -65,8 +66,10 @@ type Interceptor struct {
 	// message of a unary call, and nil for a stream.
 	Checks func(ctx context.Context, fullMethod string, request any) []ratelimit.Check
 
-	// OmitHeaders turns off the RateLimit and RateLimit-Policy metadata. A denial
-	// still gets Retry-After.
+	// Headers chooses the rate limit metadata. The default is ratelimit.HeadersIETF.
+	Headers ratelimit.HeaderStyle
+
+	// OmitHeaders turns off the rate limit metadata, as ratelimit.HeadersNone does.
 	OmitHeaders bool
 
 	// OnDenied returns the error with which a denied call fails. If it returns nil,
@@ -153,6 +156,7 @@ func (i Interceptor) limit(ctx context.Context, method string, request any, hand
 	defer pending.addToTrailer()
 	checks := i.Checks(ctx, method, request)
 	if len(checks) == 0 {
+		ctx = ratelimit.ContextWithAdmission(ctx, ratelimit.Admission{})
 		return i.handlerStatus(ctx, handler(ctx, pending))
 	}
 	admission, err := i.Client.Admit(ctx, checks...)
@@ -166,6 +170,7 @@ func (i Interceptor) limit(ctx context.Context, method string, request any, hand
 	if err == nil {
 		ctx = ratelimit.ContextWithDecision(ctx, admission.AtomicDecision)
 	}
+	ctx = ratelimit.ContextWithAdmission(ctx, admission)
 	if err := handler(ctx, pending); err != nil {
 		return i.handlerStatus(ctx, err)
 	}
@@ -222,12 +227,12 @@ func askHook[Cause any](ctx context.Context, cause Cause, hook func(context.Cont
 }
 
 func (i Interceptor) metadataOf(result ratelimit.AtomicDecision) metadata.MD {
-	header := http.Header{}
-	result.SetHeaders(header)
+	style := i.Headers
 	if i.OmitHeaders {
-		header.Del("RateLimit")
-		header.Del("RateLimit-Policy")
+		style = ratelimit.HeadersNone
 	}
+	header := http.Header{}
+	style.Set(header, result)
 	md := metadata.MD{}
 	for name, values := range header {
 		md.Set(name, values...)

@@ -63,6 +63,15 @@ func TestFunctions(t *testing.T) {
 		t.Errorf("got status %d, and logged %q", response.Code, &log)
 	}
 
+	request := httptest.NewRequest("GET", "/", nil)
+	request.Header.Set("X-User", "unlucky")
+	refundFailures(limiter, func() error { return os.ErrNotExist }).ServeHTTP(httptest.NewRecorder(), request)
+	usage, err := limiter.Usage(t.Context(), "api", "unlucky")
+	check(err)
+	if used := usage.Limits[0].Used; used != 0 {
+		t.Errorf("a failed request has used %d permits", used)
+	}
+
 	failingOpen, err := newLimiter()
 	check(err)
 	defer failingOpen.Close()

@@ -143,7 +143,7 @@ class Runner:
             case "request" if "hold" in step:
                 self._hold_request(step)
             case "request":
-                return send_request(client, step["checks"], handler=lambda: None)
+                return send_request(client, step, handler=lambda: None)
             case "finish":
                 may_return, response = self._held_requests[step["request"]]
                 may_return.set()
@@ -192,7 +192,7 @@ class Runner:
             is_running.set()
             may_return.wait()
 
-        response = self._pool.submit(send_request, self.client, step["checks"], handler)
+        response = self._pool.submit(send_request, self.client, step, handler)
         self._held_requests[step["hold"]] = (may_return, response)
         eventually(lambda: is_running.is_set() or response.done())
         assert is_running.is_set(), response.result()

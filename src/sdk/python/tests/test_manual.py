@@ -99,6 +99,13 @@ with unittest.TestCase().assertLogs("distributed_rate_limiter", "WARNING"):
     assert TestClient(app).get("/chat?customer=bob").status_code == 503
 limiter = reachable
 
+async def build_report():
+    raise OSError
+
+failing = TestClient(app, raise_server_exceptions=False)
+assert failing.get("/report", headers={"x-user": "unlucky"}).status_code == 500
+assert Client().usage("api", "unlucky").limits[0].used == 0
+
 assert TestClient(app).get("/search", headers={"x-user": "eve"}).status_code == 200
 Client(token=os.environ["ADMIN_TOKEN"]).block("api", "eve")
 with unittest.TestCase().assertLogs("denials") as logged:

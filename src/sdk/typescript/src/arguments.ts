@@ -2,6 +2,7 @@
 // `block(policy, key, 60_000)` from blocking a key for ever.
 
 import type {
+  AdmitOptions,
   BlockOptions,
   CallOptions,
   ChargeOptions,
@@ -47,6 +48,7 @@ const METHOD_OPTIONS = {
   check: CHECK,
   checkAll: CALL,
   peek: CHECK,
+  admit: { refundable: BOOLEAN } satisfies OptionTypes<AdmitOptions>,
   charge: CHARGE,
   wait: { ...CHECK, ...WAIT } satisfies OptionTypes<WaitOptions>,
   waitAll: WAIT,

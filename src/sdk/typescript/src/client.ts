@@ -46,6 +46,7 @@ import { resetCount } from "./resets.js";
 import type { HttpRequest, HttpResponse } from "./transport.js";
 import type {
   Admission,
+  AdmitOptions,
   AtomicDecision,
   BlockOptions,
   CallOptions,
@@ -186,18 +187,23 @@ export class Client implements AsyncDisposable {
    * @param isOpen Says whether the request is still being served. The client asks before each
    *   renewal. Without renewals, the permits expire within a minute.
    */
-  async admit(checks: readonly Check[], isOpen: () => boolean, ...extra: []): Promise<Admission> {
-    validateNoExtra("admit(checks, isOpen)", extra);
+  async admit(
+    checks: readonly Check[],
+    isOpen: () => boolean,
+    options: AdmitOptions = {},
+  ): Promise<Admission> {
+    validateCall("admit", options);
     validateType("admit", "isOpen", isOpen, ["function"]);
     return this.#decide("check_all", checks, {}, async (): Promise<Admission> => {
       const sentAt = performance.now();
-      const result = await this.#check(checks, undefined, crypto.randomUUID());
+      // Over HTTP, only a reservation can be refunded.
+      const result = await (options.refundable
+        ? this.#reserver.open(normalizeChecks(checks))
+        : this.#check(checks, undefined, crypto.randomUUID()));
       if (!result.permit) return result;
       const { permit, ...decision } = result;
-      return {
-        ...decision,
-        release: this.#reserver.hold(checks, decision, permit, sentAt, isOpen),
-      };
+      const { release, refund } = this.#reserver.hold(checks, decision, permit, sentAt, isOpen);
+      return options.refundable ? { ...decision, release, refund } : { ...decision, release };
     });
   }
 

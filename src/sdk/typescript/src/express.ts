@@ -8,8 +8,8 @@ import { type IncomingMessage, ServerResponse } from "node:http";
 import type { Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import type { Express, NextFunction, Request, RequestHandler, Response } from "express";
+import { type Admitted, findAdmitted } from "./admitted.js";
 import { hasResponse } from "./errors.js";
-import { isBlocked } from "./headers.js";
 import {
   type Computed,
   createEvaluator,
@@ -20,7 +20,8 @@ import {
   type Rule,
   type Verdict,
 } from "./middleware.js";
-import { forbidCaching, type ResponseHeaders } from "./response-headers.js";
+import { applyVerdict, headersOf, onResponseEnd } from "./node-response.js";
+import { forbidCaching } from "./response-headers.js";
 
 export type { Computed, Denial, Limiter, MiddlewareOptions, Rejection, Rule };
 
@@ -65,17 +66,15 @@ export function rateLimit(
     let verdict: Verdict | undefined;
     try {
       verdict = await evaluate(req, isOpen);
-      const { headers, decision, rejection, release } = verdict;
+      const { decision, rejection, release } = verdict;
       // A handler that started now would get no event that tells it to stop.
       if (release && !isOpen()) return release();
-      if (release) onResponseEnd(req, res, release);
-      // An earlier middleware may have listed permits that the caller cannot use.
-      if (decision?.decisions.some(isBlocked)) res.removeHeader("RateLimit");
-      for (const [name, value] of Object.entries(headers)) res.append(name, value);
+      if (release) onResponseEnd(res, release);
+      if (release && handshakes.has(res)) socket.once("close", release);
+      applyVerdict(headersOf(res), verdict);
       res.locals.rateLimit = decision;
       if (rejection) {
         res.status(rejection.status);
-        forbidCaching(headersOf(res));
         await onRejected(rejection, req, res, next);
         return;
       }
@@ -89,30 +88,16 @@ export function rateLimit(
   };
 }
 
-function headersOf(res: ServerResponse): ResponseHeaders {
-  return {
-    names: () => res.getHeaderNames(),
-    set: (name, value) => res.setHeader(name, value),
-    delete: (name) => res.removeHeader(name),
-  };
+/**
+ * Returns the object with which a handler can refund its request or keep its permits. It returns
+ * nothing if no middleware has allowed the request.
+ */
+export function admitted(req: Request): Admitted | undefined {
+  return findAdmitted(req);
 }
 
 function sendMessage({ message }: Rejection, _req: Request, res: Response): void {
   res.type("text").send(message);
-}
-
-/**
- * A hang-up is how a stream ordinarily ends. Before the response has begun, it is not the end, or a
- * caller could start any number of handlers by hanging up.
- */
-function onResponseEnd(req: Request, res: Response, listener: () => void): void {
-  if (handshakes.has(res)) req.socket.once("close", listener);
-  res.once("finish", listener);
-  res.once("close", () => {
-    if (res.headersSent) listener();
-    // Without a connection, this is the only event that `res.end()` still emits.
-    else res.once("prefinish", listener);
-  });
 }
 
 /** A listener for the `upgrade` event of an HTTP server. */

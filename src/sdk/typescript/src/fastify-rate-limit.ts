@@ -14,6 +14,7 @@ import {
   type Excess,
   failOpenOnlyInOutage,
   InlineCounter,
+  PolicyCounter,
   parseLimit,
   parseWindow,
   Refunds,
@@ -31,6 +32,7 @@ type Callback = (error: Error | null, result?: { current: number; ttl: number })
 
 /** What the plugin passes to a store and to `child`, which differs from its type declarations. */
 interface LimiterOptions {
+  max?: unknown;
   timeWindow?: unknown;
   /** -1 if there is no ban. */
   ban?: number;
@@ -44,6 +46,13 @@ interface LimiterOptions {
 /** The options of {@link createStore}. */
 export interface StoreOptions {
   /**
+   * The name of a policy in the policy file, whose limits then apply in place of the plugin's `max`
+   * and `timeWindow`. The plugin still shows its own `max` in the headers. A route that sets another
+   * `max` or `timeWindow` keeps that limit instead. You cannot combine a policy with `ban` or
+   * `continueExceeding`.
+   */
+  policy?: string;
+  /**
    * Text that is put in front of every key. Use it in place of the plugin's `nameSpace`, which the
    * plugin does not pass to a store.
    *
@@ -52,11 +61,14 @@ export interface StoreOptions {
   prefix?: string;
 }
 
-const OPTION_TYPES: OptionTypes<StoreOptions> = { prefix: ["string", "undefined"] };
+const OPTION_TYPES: OptionTypes<StoreOptions> = {
+  policy: ["string", "undefined"],
+  prefix: ["string", "undefined"],
+};
 
 /**
- * Returns the value for the `store` option of `@fastify/rate-limit`. The store sends the plugin's
- * `max` and `timeWindow` as an inline limit, so the policy file must have
+ * Returns the value for the `store` option of `@fastify/rate-limit`. Without a `policy`, the store
+ * sends the plugin's `max` and `timeWindow` as an inline limit, so the policy file must have
  * `allow_inline_limits = true`.
  *
  * If the store cannot honour the options of the plugin or of a route, registering that plugin or
@@ -69,6 +81,7 @@ export function createStore(client: Client, options: StoreOptions = {}): Fastify
   validateOptions("createStore", options, OPTION_TYPES);
   const shared = {
     client,
+    policy: options.policy,
     recentHits: new RecentHits(),
     refunds: new Refunds((message) => console.warn(message)),
     windows: new ComputedWindows(client),
@@ -76,9 +89,9 @@ export function createStore(client: Client, options: StoreOptions = {}): Fastify
   return class extends Store {
     constructor(limiter: LimiterOptions) {
       const kind = policyOf(limiter.timeWindow);
-      const isNamed = options.prefix !== undefined;
+      const isNamed = options.policy !== undefined || options.prefix !== undefined;
       const mark = isNamed ? "" : UnnamedLimiters.of(client).nextMark(kind);
-      super({ ...shared, prefix: options.prefix ?? mark }, limiter);
+      super({ ...shared, prefix: options.prefix ?? mark, plugin: limiter }, limiter);
     }
   };
 }
@@ -86,6 +99,9 @@ export function createStore(client: Client, options: StoreOptions = {}): Fastify
 /** What a store has in common with its children. */
 interface Shared {
   client: Client;
+  policy: string | undefined;
+  /** The options with which the plugin was registered. */
+  plugin: LimiterOptions;
   prefix: string;
   recentHits: RecentHits;
   refunds: Refunds;
@@ -100,6 +116,8 @@ class Store implements FastifyRateLimitStore {
   readonly decr: FastifyRateLimitStore["decr"];
   readonly #shared: Shared;
   readonly #limiter: LimiterOptions;
+  /** The configured policy, if it applies to this limiter. */
+  readonly #policy: string | undefined;
   readonly #prefix: string;
   readonly #excess: Excess;
 
@@ -109,7 +127,9 @@ class Store implements FastifyRateLimitStore {
     const scope = routeInfo ? `${routeInfo.method ?? "manual"}${routeInfo.url ?? ""}` : "global";
     this.#shared = shared;
     this.#limiter = limiter;
-    this.#prefix = `${shared.prefix}${scope} `;
+    this.#policy = configuredPolicyOf(shared, limiter);
+    // Plans and overrides name a key as the application does, whichever route it calls.
+    this.#prefix = this.#policy === undefined ? `${shared.prefix}${scope} ` : shared.prefix;
     this.#excess = excessOf(limiter);
     if (routeInfo && routeInfo.url === undefined) this.decr = this.#refund;
   }
@@ -152,7 +172,8 @@ class Store implements FastifyRateLimitStore {
   #counterOptions(clientKey: string, timeWindow: number, max: number): CounterOptions {
     const windowMs = parseWindow("timeWindow", timeWindow);
     return {
-      policy: policyOf(this.#isWindowComputed() ? this.#limiter.timeWindow : windowMs),
+      policy:
+        this.#policy ?? policyOf(this.#isWindowComputed() ? this.#limiter.timeWindow : windowMs),
       key: storeKey(this.#prefix + clientKey),
       limit: parseLimit("max", max),
       windowMs,
@@ -162,6 +183,7 @@ class Store implements FastifyRateLimitStore {
 
   async #counter(options: CounterOptions, { startsWindow = false } = {}) {
     const { client, windows } = this.#shared;
+    if (this.#policy !== undefined) return new PolicyCounter(client, options);
     let { key, windowMs } = options;
     if (this.#isWindowComputed()) {
       const inForce = startsWindow ? windows.open(key, windowMs) : windows.read(key);
@@ -193,6 +215,18 @@ class Store implements FastifyRateLimitStore {
  */
 function policyOf(timeWindow: unknown): string {
   return typeof timeWindow === "function" ? "fastify" : `fastify-${timeWindow}`;
+}
+
+/** A route's own limit may be stricter than the policy, which therefore does not replace it. */
+function configuredPolicyOf({ policy, plugin }: Shared, limiter: LimiterOptions) {
+  const hasOwnLimit = limiter.max !== plugin.max || limiter.timeWindow !== plugin.timeWindow;
+  if (policy === undefined || hasOwnLimit) return undefined;
+  if ((limiter.ban ?? -1) >= 0 || limiter.continueExceeding) {
+    throw new TypeError(
+      "the distributed-rate-limiter store cannot combine a policy with ban or continueExceeding; give the policy block_for instead",
+    );
+  }
+  return policy;
 }
 
 /** Refuses the options that need a count of denials that outlives the window. */

@@ -1,8 +1,9 @@
 import { isCounted } from "./denial-cache.js";
-import type { AtomicDecision, Decision, NamedLimit } from "./types.js";
+import type { AtomicDecision, Decision, HeaderStyle, NamedLimit } from "./types.js";
 
 /** The largest integer allowed in a structured field (RFC 9651). */
 const MAX_INTEGER = 999_999_999_999_999;
+const STYLES: readonly HeaderStyle[] = ["ietf", "x-ratelimit", "both", "none"];
 
 interface Quota extends NamedLimit {
   /** Set if this limit decided. */
@@ -10,15 +11,45 @@ interface Quota extends NamedLimit {
 }
 
 /**
- * Returns the headers with which to tell your caller about a decision. They are `RateLimit` and
- * `RateLimit-Policy`, and after a denial also `Retry-After`, in the same form as a node sends them.
- * The first two leave out decisions whose `source` is `"unlimited"` or `"degraded"`.
+ * Returns the headers with which to tell your caller about a decision. They are those of `style`,
+ * and after a denial also `Retry-After`, in the same form as a node sends them. They leave out
+ * decisions whose `source` is `"unlimited"` or `"degraded"`.
+ *
+ * @throws A `TypeError` if the style is unknown.
  */
-export function rateLimitHeaders(result: Decision | AtomicDecision): Record<string, string> {
+export function rateLimitHeaders(
+  result: Decision | AtomicDecision,
+  style: HeaderStyle = "ietf",
+): Record<string, string> {
+  validateStyle(style);
   const decisions = "decisions" in result ? result.decisions : [result];
-  const hasBlock = decisions.some(isBlocked);
+  const quotas = decisions.filter(hasQuota).flatMap(quotasOf);
+  return {
+    ...((style === "ietf" || style === "both") && ietfHeaders(quotas, decisions.some(isBlocked))),
+    ...((style === "x-ratelimit" || style === "both") && xRateLimitHeaders(quotas)),
+    ...(!result.allowed && { "Retry-After": String(seconds(result.retryAfterMs)) }),
+  };
+}
+
+export function validateStyle(style: HeaderStyle): void {
+  if (!STYLES.includes(style)) {
+    throw new TypeError(`"headers" must be one of ${STYLES.join(", ")}, but is ${style}`);
+  }
+}
+
+function xRateLimitHeaders(quotas: Quota[]): Record<string, string> {
+  const decision = [...quotas].sort(compareSlack)[0]?.decision;
+  if (!decision) return {};
+  return {
+    "X-RateLimit-Limit": String(decision.limit),
+    "X-RateLimit-Remaining": String(decision.remaining),
+    "X-RateLimit-Reset": String(seconds(decision.resetAfterMs)),
+  };
+}
+
+function ietfHeaders(quotas: Quota[], hasBlock: boolean): Record<string, string> {
   const tightest = new Map<string, Quota>();
-  for (const quota of decisions.filter(hasQuota).flatMap(quotasOf)) {
+  for (const quota of quotas) {
     const other = tightest.get(quota.name);
     if (other && compareSlack(other, quota) <= 0) continue;
     tightest.delete(quota.name);
@@ -38,7 +69,6 @@ export function rateLimitHeaders(result: Decision | AtomicDecision): Record<stri
   const headers: Record<string, string> = {};
   if (policies.length > 0) headers["RateLimit-Policy"] = policies.join(", ");
   if (usages.length > 0) headers.RateLimit = usages.join(", ");
-  if (!result.allowed) headers["Retry-After"] = String(seconds(result.retryAfterMs));
   return headers;
 }
 

@@ -5,6 +5,7 @@
  */
 
 import type { Context, Env, MiddlewareHandler, Next } from "hono";
+import { type Admitted, findAdmitted } from "./admitted.js";
 import { hasResponse } from "./errors.js";
 import { isBlocked } from "./headers.js";
 import { copyResponse, Exchange } from "./hono-exchange.js";
@@ -17,7 +18,12 @@ import {
   type Rejection,
   type Rule,
 } from "./middleware.js";
-import { forbidCaching, type ResponseHeaders } from "./response-headers.js";
+import {
+  addHeaders,
+  forbidCaching,
+  PERMIT_HEADERS,
+  type ResponseHeaders,
+} from "./response-headers.js";
 import type { AtomicDecision } from "./types.js";
 
 export type { Computed, Denial, Limiter, MiddlewareOptions, Rejection, Rule };
@@ -78,12 +84,24 @@ export function rateLimit<E extends Env = Env>(
       }
     } finally {
       // A later middleware may have found the caller blocked, and so unable to use our permits.
-      if (!rejection && c.get("rateLimit")?.decisions.some(isBlocked)) delete headers.RateLimit;
+      if (!rejection && c.get("rateLimit")?.decisions.some(isBlocked)) {
+        for (const name of PERMIT_HEADERS) delete headers[name];
+      }
       // Headers that are set earlier are lost if the handler returns a `Response` of its own.
-      addHeaders(c, headers);
-      if (rejection || hasResponse(c.error)) forbidCaching(headersOf(c));
+      // Not every runtime can copy a WebSocket's response.
+      const hasHeaders = rejection || Object.keys(headers).length > 0;
+      if (hasHeaders && c.res.status !== 101) addHeaders(headersOf(c), headers, !!rejection);
+      if (hasResponse(c.error)) forbidCaching(headersOf(c));
     }
   };
+}
+
+/**
+ * Returns the object with which a handler can refund its request or keep its permits. It returns
+ * nothing if no middleware has allowed the request.
+ */
+export function admitted(c: Context): Admitted | undefined {
+  return findAdmitted(c);
 }
 
 /** Hono has no setting for proxies, so applications take the address from this header. */
@@ -113,15 +131,9 @@ function headersOf(c: Context): ResponseHeaders {
       headers.forEach((_value, name) => void names.push(name));
       return names;
     },
+    get: (name) => headers.get(name),
     set: (name, value) => headers.set(name, value),
+    append: (name, value) => headers.append(name, value),
     delete: (name) => headers.delete(name),
   };
-}
-
-function addHeaders(c: Context, headers: Record<string, string>): void {
-  const entries = Object.entries(headers);
-  // Not every runtime can copy a WebSocket's response.
-  if (entries.length === 0 || c.res.status === 101) return;
-  if (c.finalized) copyResponse(c, c.res.body);
-  for (const [name, value] of entries) c.res.headers.append(name, value);
 }

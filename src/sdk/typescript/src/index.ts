@@ -5,6 +5,7 @@
  */
 
 export { withoutPort } from "./address.js";
+export type { Admitted } from "./admitted.js";
 export type { PolicyFile } from "./client.js";
 export { Client } from "./client.js";
 export type { ErrorDetails, OutageDetails } from "./errors.js";

@@ -1,16 +1,28 @@
 // The part of the middleware that does not depend on a framework.
 
 import { withoutPort } from "./address.js";
+import { Holders } from "./admitted.js";
 import { answerDenial, UNAVAILABLE } from "./denial-message.js";
 import { InvalidRequestError, type RateLimiterError, UnavailableError } from "./errors.js";
-import { rateLimitHeaders } from "./headers.js";
-import type { Admission, AtomicDecision, Check, Decision } from "./types.js";
+import { rateLimitHeaders, validateStyle } from "./headers.js";
+import type {
+  Admission,
+  AdmitOptions,
+  AtomicDecision,
+  Check,
+  Decision,
+  HeaderStyle,
+} from "./types.js";
 import { type OptionTypes, validateClient, validateOptions } from "./validation.js";
 
 /** What the middleware needs of a client. A test can give it a stub with this method instead. */
 export interface Limiter {
   /** Decides one request, like {@link distributed-rate-limiter!Client.admit | Client.admit}. */
-  admit(checks: readonly Check[], isOpen: () => boolean): Promise<Admission>;
+  admit(
+    checks: readonly Check[],
+    isOpen: () => boolean,
+    options?: AdmitOptions,
+  ): Promise<Admission>;
 }
 
 /** A function that computes a value from the incoming request. It may be asynchronous. */
@@ -19,8 +31,8 @@ export type Computed<Request, T> = (request: Request) => T | Promise<T>;
 /**
  * Tells the middleware how to turn an incoming request into a check.
  *
- * @typeParam Request What the rule's functions receive. That is the request in Express, and the
- *   context in Hono.
+ * @typeParam Request What the rule's functions receive. That is the request in Express and
+ *   Fastify, and the context in Hono.
  */
 export interface Rule<Request> {
   /** The name of the policy, or a function that returns it. */
@@ -56,13 +68,18 @@ export interface Rule<Request> {
   skip?: Computed<Request, boolean>;
 }
 
-/** The options that the middleware has in both Express and Hono. */
+/** The options that the middleware has in every framework. */
 export interface MiddlewareOptions {
   /**
-   * Whether responses get the headers `RateLimit` and `RateLimit-Policy`. The default is true. This
-   * option does not affect `Retry-After`.
+   * Which rate limit headers responses get. The default is `"ietf"`, for which you can also write
+   * true. False means `"none"`.
    */
-  headers?: boolean;
+  headers?: HeaderStyle | boolean;
+  /**
+   * Whether a handler may {@link distributed-rate-limiter!Admitted.refund | refund} its request. The default is false. Each
+   * request then takes a second round trip, when it ends.
+   */
+  refundable?: boolean;
 }
 
 /** The decision on a denied check, together with the check's key. */
@@ -126,14 +143,18 @@ const RULE_TYPES: OptionTypes<Rule<unknown>> = {
   limit: ["string", "array", "function", "undefined"],
   skip: ["function", "undefined"],
 };
-const OPTION_TYPES = { headers: ["boolean", "undefined"], onRejected: ["function", "undefined"] };
+const OPTION_TYPES = {
+  headers: ["string", "boolean", "undefined"],
+  refundable: ["boolean", "undefined"],
+  onRejected: ["function", "undefined"],
+};
 
 /**
  * Validates the arguments of `rateLimit`, and returns a function that decides a request.
  *
  * @param isAddress Says whether a key is the address of the request's client.
  */
-export function createEvaluator<Request>(
+export function createEvaluator<Request extends object>(
   limiter: Limiter,
   ruleOrRules: Rule<Request> | readonly Rule<Request>[],
   options: MiddlewareOptions,
@@ -144,6 +165,9 @@ export function createEvaluator<Request>(
   validateOptions("rateLimit", options, OPTION_TYPES);
   if (rules.length === 0) throw new TypeError("rateLimit needs at least one rule");
   rules.forEach(validateRule);
+  const { headers = true, refundable = false } = options;
+  const style = headers === true ? "ietf" : headers === false ? "none" : headers;
+  validateStyle(style);
 
   return async (request, isOpen) => {
     const checks: Check[] = [];
@@ -158,14 +182,24 @@ export function createEvaluator<Request>(
       const hasPort = address !== check.key && isAddress(check.key, request);
       checks.push(hasPort ? { ...check, key: address } : check);
     }
-    if (checks.length === 0) return { headers: {} };
-
-    const verdict = await decide(limiter, checks, isOpen);
-    if (options.headers === false) {
-      delete verdict.headers.RateLimit;
-      delete verdict.headers["RateLimit-Policy"];
+    const holders = new Holders();
+    if (checks.length === 0) {
+      holders.admit(request, refundable);
+      return { headers: {} };
     }
-    return verdict;
+
+    let admission: Admission;
+    try {
+      admission = await limiter.admit(checks, () => holders.isKept || isOpen(), { refundable });
+    } catch (error) {
+      return verdictOnError(checks, error);
+    }
+    const { allowed, retryAfterMs, decisions } = admission;
+    const decision = { allowed, retryAfterMs, decisions };
+    const verdict = { headers: rateLimitHeaders(decision, style), decision };
+    if (!allowed) return { ...verdict, rejection: rejectionOf(checks, decision) };
+    holders.admit(request, refundable, decision, admission);
+    return { ...verdict, release: admission.release && (() => holders.endResponse()) };
   };
 }
 
@@ -218,30 +252,18 @@ function isValidCost(cost: number): boolean {
   return Number.isSafeInteger(cost) && cost >= 0;
 }
 
-async function decide(
-  limiter: Limiter,
-  checks: readonly Check[],
-  isOpen: () => boolean,
-): Promise<Verdict> {
-  try {
-    const { allowed, retryAfterMs, decisions, release } = await limiter.admit(checks, isOpen);
-    const decision = { allowed, retryAfterMs, decisions };
-    const headers = rateLimitHeaders(decision);
-    if (decision.allowed) return { headers, decision, release };
-    return { headers, decision, rejection: rejectionOf(checks, decision) };
-  } catch (error) {
-    if (error instanceof UnavailableError) {
-      const rejection = { ...UNAVAILABLE, checks, error };
-      return { headers: { "Retry-After": error.headers["Retry-After"] ?? "1" }, rejection };
-    }
-    if (error instanceof InvalidRequestError && NO_ROOM_ERRORS.includes(error.code)) {
-      return { headers: { "Retry-After": "1" }, rejection: { ...UNAVAILABLE, checks, error } };
-    }
-    if (error instanceof InvalidRequestError && SENDER_ERRORS.includes(error.code)) {
-      return { headers: {}, rejection: { ...INVALID, checks, error } };
-    }
-    throw error;
+function verdictOnError(checks: readonly Check[], error: unknown): Verdict {
+  if (error instanceof UnavailableError) {
+    const rejection = { ...UNAVAILABLE, checks, error };
+    return { headers: { "Retry-After": error.headers["Retry-After"] ?? "1" }, rejection };
   }
+  if (error instanceof InvalidRequestError && NO_ROOM_ERRORS.includes(error.code)) {
+    return { headers: { "Retry-After": "1" }, rejection: { ...UNAVAILABLE, checks, error } };
+  }
+  if (error instanceof InvalidRequestError && SENDER_ERRORS.includes(error.code)) {
+    return { headers: {}, rejection: { ...INVALID, checks, error } };
+  }
+  throw error;
 }
 
 function rejectionOf(checks: readonly Check[], decision: AtomicDecision): Rejection {

@@ -5,6 +5,7 @@ import type { Endpoints } from "./endpoints.js";
 import { closedError, UnavailableError, UnknownReservationError } from "./errors.js";
 import { requirePositive } from "./options.js";
 import {
+  type CheckResult,
   decodeAtomicDecision,
   decodeBody,
   encodeBody,
@@ -17,7 +18,7 @@ import type { Reporter } from "./reporter.js";
 import { DEFAULT_MAX_HOLD_MS, Reservation } from "./reservation.js";
 import { abortable } from "./timers.js";
 import type { HttpRequest, HttpResponse } from "./transport.js";
-import type { AtomicDecision, Check, ReserveOptions } from "./types.js";
+import type { Admission, AtomicDecision, Check, ReserveOptions } from "./types.js";
 
 /** The deadline of a request that no caller waits for, and the longest that `close` waits. */
 const CLEAN_UP_TIMEOUT_MS = 10_000;
@@ -78,14 +79,23 @@ export class Reserver {
     });
   }
 
-  /** Renews the permit that a check has taken, and returns a function that releases it. */
+  /** Opens a reservation for {@link hold}. */
+  async open(checks: readonly Check[]): Promise<CheckResult> {
+    const body = encodeBody({ checks, id: crypto.randomUUID() });
+    this.#endpoints.requireReachable();
+    const request = { checks, body, ttlMs: undefined, wait: undefined };
+    const { decision, permit } = await this.track(this.#openOrUndo(request));
+    return permit ? { ...decision, permit } : decision;
+  }
+
+  /** Renews the permit that a request has taken, and returns the functions that end it. */
   hold(
     checks: readonly Check[],
     decision: AtomicDecision,
     { token, ttlMs }: Permit,
     sentAt: number,
     isInUse: () => boolean,
-  ): () => Promise<void> {
+  ): Required<Pick<Admission, "release" | "refund">> {
     const reservation = new Reservation(decision, {
       ...this.#requestsFor(token, checks),
       ttlMs,
@@ -95,8 +105,16 @@ export class Reserver {
       autoRenew: true,
       isInUse,
     });
-    // Closing settles at the checks' costs, so rate limits stay counted.
-    return () => reservation.close().catch((error) => this.#reporter.cleanUpFailed(error));
+    const log = (error: unknown) => this.#reporter.cleanUpFailed(error);
+    let refunding: Promise<void> | undefined;
+    return {
+      // Closing settles at the checks' costs, so rate limits stay counted.
+      release: () => refunding ?? reservation.close().catch(log),
+      refund() {
+        refunding ??= reservation.cancel().catch(log);
+        return refunding;
+      },
+    };
   }
 
   /** `checks` are those whose cached denials become obsolete, if they are known. */

@@ -139,7 +139,33 @@ export interface Admission extends AtomicDecision {
    * and calling it again does nothing.
    */
   readonly release?: () => Promise<void>;
+  /**
+   * Gives back the request's costs and its concurrency permits, in place of `release`. It is absent
+   * unless the call was `refundable` and has counted something. It logs a failure, and never rejects.
+   */
+  readonly refund?: () => Promise<void>;
 }
+
+/** The options of {@link Client.admit}. */
+export interface AdmitOptions {
+  /**
+   * Whether the request can be refunded. The default is false. A refundable request is a
+   * reservation, so it takes a second round trip when it ends.
+   */
+  refundable?: boolean;
+}
+
+/**
+ * Which rate limit headers a response gets, as in a node's setting `headers`:
+ *
+ * - `"ietf"` is `RateLimit` and `RateLimit-Policy`.
+ * - `"x-ratelimit"` is `X-RateLimit-Limit`, `X-RateLimit-Remaining` and `X-RateLimit-Reset`. They
+ *   describe the request's tightest limit, and the reset is in seconds from now.
+ * - `"both"` is both sets, and `"none"` is neither.
+ *
+ * A denial has `Retry-After` in any case.
+ */
+export type HeaderStyle = "ietf" | "x-ratelimit" | "both" | "none";
 
 /**
  * The state of a key after {@link Client.charge}. If the key has several limits, the numbers

@@ -98,7 +98,7 @@ test("arguments of the wrong type are refused by name", async () => {
 
 test("a method without options refuses further arguments", async () => {
   await assertRefused("chargeAll", [[check], { cost: 5 }], /too many arguments/);
-  await assertRefused("admit", [[check], () => true, { cost: 5 }], /too many arguments/);
+  await assertRefused("admit", [[check], () => true, { cost: 5 }], /no option "cost"/);
   await assertRefused("settle", ["token", 5, 6], /too many arguments/);
   await assertRefused("cancel", ["token", 5], /too many arguments/);
 });

@@ -11,6 +11,7 @@ import {
   type Check,
   Client,
   type ClientOptions,
+  type HeaderStyle,
   KeyHash,
   type KeyRef,
   type Outcome,
@@ -22,7 +23,7 @@ import {
   type Reservation,
   type UsageReport,
 } from "distributed-rate-limiter";
-import { type Rule, rateLimit } from "distributed-rate-limiter/express";
+import { admitted, type Rule, rateLimit } from "distributed-rate-limiter/express";
 import express from "express";
 import { PATIENT, post, REPOSITORY, startCluster } from "./support.js";
 
@@ -39,6 +40,8 @@ interface Step extends Check {
   tier?: string | null;
   note?: string;
   hold?: string;
+  headers?: HeaderStyle;
+  refund?: boolean;
   request: string;
   expires_in_ms?: number;
   reset_day?: number;
@@ -229,7 +232,12 @@ class Application {
         limit: (req) => checkOf(req).limit,
       };
     });
-    const app = express().post("/", express.json(), rateLimit(client, rules), (req, res) => {
+    const limit: express.RequestHandler = (req, res, next) => {
+      const options = { headers: req.body.headers, refundable: "refund" in req.body };
+      return rateLimit(client, rules, options)(req, res, next);
+    };
+    const app = express().post("/", express.json(), limit, async (req, res) => {
+      if (req.body.refund) await Promise.all([admitted(req)?.refund(), admitted(req)?.refund()]);
       if (req.body.hold) this.#handlers.emit(req.body.hold, res);
       else res.end();
     });
@@ -268,6 +276,7 @@ class Application {
       body: JSON.stringify(step),
     });
     const names = ["ratelimit", "ratelimit-policy", "retry-after", "cache-control"];
+    names.push("x-ratelimit-limit", "x-ratelimit-remaining", "x-ratelimit-reset");
     const headers = Object.fromEntries(names.map((name) => [name, response.headers.get(name)]));
     return { status: response.status, message: await response.text(), headers };
   }

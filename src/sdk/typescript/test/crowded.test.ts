@@ -3,15 +3,19 @@
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
+import { createReadStream } from "node:fs";
 import http from "node:http";
 import { relative } from "node:path";
 import { after, describe, type TestContext, test } from "node:test";
+import { setImmediate } from "node:timers/promises";
 import { getRequestListener } from "@hono/node-server";
 import { serveStatic } from "@hono/node-server/serve-static";
 import { Client } from "distributed-rate-limiter";
 import { rateLimit as limitExpress } from "distributed-rate-limiter/express";
+import { rateLimit as limitFastify } from "distributed-rate-limiter/fastify";
 import { rateLimit as limitHono } from "distributed-rate-limiter/hono";
 import express from "express";
+import fastify, { type FastifyRequest } from "fastify";
 import { type Context, Hono } from "hono";
 import { etag } from "hono/etag";
 import { listen, PACKAGE, PATIENT, SILENT, startCluster } from "./support.js";
@@ -59,6 +63,24 @@ const expressSite: Site = async (limit) => {
     .use(errorPage);
 };
 
+const fastifySite: Site = async (limit) => {
+  const app = fastify({ trustProxy: "127.0.0.1", pluginTimeout: 0 });
+  app.addHook("onRequest", async (_request, reply) => void reply.headers(PUBLIC));
+  // Like compression, this delays the end of every response.
+  app.addHook("onSend", () => setImmediate());
+  const key = (request: FastifyRequest) => request.headers.user?.toString() ?? request.ip;
+  if (limit) app.addHook("onRequest", limitFastify(client, { ...limit, key }));
+  await app
+    .setNotFoundHandler((_request, reply) => reply.code(404).send("our page"))
+    .setErrorHandler((_error, _request, reply) => reply.code(500).send("our page"))
+    .get("/", () => "home")
+    .get("/bug", fail)
+    .get("/package.json", () => createReadStream(`${PACKAGE}/package.json`))
+    .register(async (mounted) => void mounted.get("/", () => "mounted"), { prefix: "/v1" })
+    .ready();
+  return app.routing;
+};
+
 const honoSite: Site = async (limit) => {
   const app = new Hono().use(etag(), (c, next) => {
     for (const [name, value] of Object.entries(PUBLIC)) c.header(name, value);
@@ -103,7 +125,9 @@ function assertUncached(reply: { status: number; headers: object }, status: numb
 
 const perHour = (count: number): Limit => ({ policy: randomUUID(), limit: `${count}/hour` });
 
-for (const [name, site] of Object.entries({ Express: expressSite, Hono: honoSite })) {
+const SITES = { Express: expressSite, Fastify: fastifySite, Hono: honoSite };
+
+for (const [name, site] of Object.entries(SITES)) {
   describe(`a crowded site with ${name}`, () => {
     test("counts every path once, and serves it as without a limit", async (t) => {
       const unlimited = await serve(t, site);

@@ -10,9 +10,10 @@ import {
   type Limiter,
   type Rejection,
 } from "distributed-rate-limiter/express";
+import { rateLimit as fastifyHook } from "distributed-rate-limiter/fastify";
 import { rateLimit as honoMiddleware } from "distributed-rate-limiter/hono";
 import express from "express";
-import fastify from "fastify";
+import fastify, { type FastifyRequest } from "fastify";
 import { Hono } from "hono";
 import { HTTPException } from "hono/http-exception";
 import { listen, PATIENT, REFUSING, SILENT, startCluster, times } from "./support.js";
@@ -67,6 +68,26 @@ const withHono: Application = (limiter, policies, log) => {
   return getRequestListener(app.fetch, { overrideGlobalObjects: false });
 };
 
+const withFastify: Application = (limiter, policies, log) => {
+  const app = fastify({ pluginTimeout: 0 });
+  const onRejected = (rejection: Rejection) => {
+    log?.(rejection);
+    return { body: rejection.message };
+  };
+  for (const policy of policies) {
+    const key = (request: FastifyRequest) => request.headers.user?.toString();
+    app.addHook("onRequest", fastifyHook(limiter, { policy, key }, { onRejected }));
+  }
+  const isReady = app
+    .get("/", () => "ok")
+    .get("/own", (_request, reply) => void reply.hijack().raw.writeHead(201).end())
+    .get("/redirect", (_request, reply) => reply.redirect("/"))
+    .get("/forbidden", () => Promise.reject(Object.assign(new Error(), { statusCode: 403 })))
+    .get("/bug", () => Promise.reject(new Error("a bug")))
+    .ready();
+  return (req, res) => isReady.then(() => app.routing(req, res));
+};
+
 async function serve(t: TestContext, listener: http.RequestListener) {
   const { url } = await listen(t, http.createServer(listener));
   return async (user: string, path = "/") => {
@@ -102,7 +123,9 @@ function denying(cause: DenialCause, retryAfterMs: number): Limiter {
   return { admit: async () => ({ allowed: false, retryAfterMs, decisions: [decision] }) };
 }
 
-for (const [name, application] of Object.entries({ Express: withExpress, Hono: withHono })) {
+const APPLICATIONS = { Express: withExpress, Fastify: withFastify, Hono: withHono };
+
+for (const [name, application] of Object.entries(APPLICATIONS)) {
   describe(`the ${name} middleware`, () => {
     test("tells a rate from a spent quota and from a block", async (t) => {
       const get = await serve(t, application(admin, ["three", "yearly"]));

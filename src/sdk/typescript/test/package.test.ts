@@ -17,7 +17,16 @@ import {
   UnavailableError,
 } from "distributed-rate-limiter";
 import { startTestNode } from "distributed-rate-limiter/testing";
-import { PACKAGE, PATIENT, REFUSING, REPOSITORY, run, SILENT, startCluster } from "./support.js";
+import {
+  PACKAGE,
+  PATIENT,
+  REFUSING,
+  REPOSITORY,
+  run,
+  SILENT,
+  startCluster,
+  until,
+} from "./support.js";
 
 const require = createRequire(import.meta.url);
 const directory = await mkdtemp(join(tmpdir(), "sdk-"));
@@ -255,6 +264,9 @@ const RESERVE_IN_ROUTE = `
     reserved.then((reservation) => reservation.close()).then(() => next(), next);
   });`;
 
+const FAIL_ON_REQUEST = `
+  app.use((req, res, next) => (req.get("x-fail") ? res.sendStatus(500) : next()));`;
+
 const STREAM_ANSWER = `
   async function* streamAnswer(options: { signal: AbortSignal }) {
     yield "Hello";
@@ -264,6 +276,7 @@ const STREAM_ANSWER = `
 function complete(example: string, endpoint: string): string {
   const lines = [example];
   if (example.includes("answerDenial")) lines.unshift(RESERVE_IN_ROUTE);
+  if (example.includes("refund()")) lines.push(FAIL_ON_REQUEST);
   if (example.includes("streamAnswer")) lines.unshift(STREAM_ANSWER);
   if (!example.includes("const limiter")) {
     lines.unshift(`const limiter = new Client({ endpoints: ["${endpoint}"] });`);
@@ -329,6 +342,10 @@ test("the later pages' examples run, with every function that they define", asyn
     if (get) assert.equal(await get({ "x-user": "user-1" }), 200, code);
     if (code.includes("x-user")) assert.equal(await get({ "x-user": "blocked-user" }), 429, code);
     if (code.includes("answerDenial")) assert.equal(await get({}), 500, code);
+    if (code.includes("refund()")) {
+      assert.equal(await get({ "x-user": "unlucky", "x-fail": "yes" }), 500);
+      await until(async () => (await admin.usage("api", "unlucky")).limits[0]?.used === 0);
+    }
 
     const coverage = await inspector.post("Profiler.takePreciseCoverage");
     const script = coverage.result.find((script) => basename(script.url) === basename(path));

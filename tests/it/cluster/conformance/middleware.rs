@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::routing::get;
+use axum::{Extension, Router};
 use http::Request;
 use http::request::Parts;
-use ratelimit_client::{Client, KeyExtractor, RateLimitLayer};
+use ratelimit_client::layer::HeaderStyle;
+use ratelimit_client::{Admitted, Client, KeyExtractor, RateLimitLayer};
 use serde_json::{Value, json};
 use tokio::sync::Barrier;
 use tokio::task::JoinHandle;
@@ -49,7 +50,13 @@ impl HeldRequest {
 }
 
 pub(super) async fn request(client: &Client, step: &Value) -> Value {
-    let app = Router::new().route("/", get(async || ()));
+    let refunds = if step["refund"] == true { 2 } else { 0 };
+    let handler = move |Extension(admitted): Extension<Admitted>| async move {
+        for _ in 0..refunds {
+            admitted.refund().await.unwrap();
+        }
+    };
+    let app = Router::new().route("/", get(handler));
     respond(app.layer(to_layer(client, step))).await
 }
 
@@ -66,7 +73,13 @@ fn to_layer(client: &Client, step: &Value) -> RateLimitLayer {
     for check in checks {
         layer = layer.also(text(&check["policy"]), fixed_key(check));
     }
-    layer.cost(move |_| cost)
+    let style = match step["headers"].as_str() {
+        Some("x-ratelimit") => HeaderStyle::XRateLimit,
+        Some("both") => HeaderStyle::Both,
+        Some("none") => HeaderStyle::None,
+        _ => HeaderStyle::Ietf,
+    };
+    layer.cost(move |_| cost).header_style(style)
 }
 
 async fn respond(mut app: Router) -> Value {
@@ -82,6 +95,9 @@ async fn respond(mut app: Router) -> Value {
             "ratelimit-policy": header("ratelimit-policy"),
             "retry-after": header("retry-after"),
             "cache-control": header("cache-control"),
+            "x-ratelimit-limit": header("x-ratelimit-limit"),
+            "x-ratelimit-remaining": header("x-ratelimit-remaining"),
+            "x-ratelimit-reset": header("x-ratelimit-reset"),
         },
     })
 }

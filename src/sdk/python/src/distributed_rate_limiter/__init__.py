@@ -47,6 +47,7 @@ from typing import TypeAlias
 
 from . import _types
 from ._address import without_port
+from ._admitted import Admitted, AsyncAdmitted
 from ._async import AsyncClient, AsyncReservation, PendingReservation
 from ._errors import (
     InvalidRequestError,
@@ -89,6 +90,18 @@ is then a name that you choose, and its counts are separate from those of any po
 The policy file must have `allow_inline_limits = true`.
 
 `None` means that the call uses a policy from the policy file.
+"""
+
+HeaderStyle: TypeAlias = _types.HeaderStyle
+"""Which rate limit headers a response gets, as in a node's setting `headers`.
+
+- `"ietf"` is `RateLimit` and `RateLimit-Policy`.
+- `"x-ratelimit"` is `X-RateLimit-Limit`, `X-RateLimit-Remaining` and `X-RateLimit-Reset`. They
+  describe the request's tightest limit, and the reset is in seconds from now.
+- `"both"` is both sets, and `"none"` is neither.
+
+A denial has `Retry-After` in any case. The middleware also takes `True` for `"ietf"`, and `False`
+for `"none"`.
 """
 
 KeyRef: TypeAlias = _types.KeyRef
@@ -148,6 +161,9 @@ __all__ = [  # noqa: RUF022 (the API reference has this order)
     # Middleware
     "Rule",
     "Verdict",
+    "HeaderStyle",
+    "Admitted",
+    "AsyncAdmitted",
     "Limiter",
     "AsyncLimiter",
     "without_port",

@@ -12,7 +12,7 @@ from ._middleware import (
     VERDICTS,
     AsyncLimiter,
     BodyLength,
-    Rule,
+    Settings,
     Verdict,
     add_verdict_for,
     evaluate_async,
@@ -31,11 +31,11 @@ _RESPONSE_STARTS = ("http.response.start", "websocket.accept", "websocket.http.r
 
 @asynccontextmanager
 async def admit(
-    client: AsyncLimiter, rules: Iterable[Rule], request: object, scope: Scope, headers: bool
+    client: AsyncLimiter, settings: Settings, request: object, scope: Scope
 ) -> AsyncIterator[Verdict]:
     """Decides a request. Its permits are held until the response or this block has ended."""
     address = scope["client"][0] if scope.get("client") else None
-    verdict, reservation = await evaluate_async(client, rules, request, address, headers)
+    verdict, reservation = await evaluate_async(client, settings, request, address, scope)
     scope.get(VERDICTS, []).append(verdict)
     async with AsyncExitStack() as permits:
         if reservation:

@@ -301,8 +301,8 @@ class AsyncClient:
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
-    async def _admit(self, checks: Sequence[Check]) -> Admission:
-        admission = Admission(self._core, checks)
+    async def _admit(self, checks: Sequence[Check], is_refundable: bool) -> Admission:
+        admission = Admission(self._core, checks, is_refundable)
         await self._open_reservation(admission)
         return admission
 

@@ -2,19 +2,20 @@
 
 import json
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, MutableMapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 from math import ceil, inf
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from ._address import without_port
 from ._admission import Admission
+from ._admitted import Admitted, AsyncAdmitted, Held
 from ._arguments import require_optional_function, require_type
 from ._async import AsyncClient, AsyncReservation
 from ._errors import SENDER_ERRORS, InvalidRequestError, RateLimitExceededError, UnavailableError
 from ._sync import Client, Reservation
-from ._types import AtomicDecision, Check, Decision, InlineLimit
+from ._types import AtomicDecision, Check, Decision, HeaderStyle, InlineLimit, require_header_style
 
 VERDICTS = "distributed_rate_limiter.verdicts"
 """The key in a request's ASGI scope or WSGI environ under which its verdicts are collected.
@@ -29,6 +30,7 @@ _INVALID_INPUT_MESSAGE = (
 )
 _CACHING_HEADERS = ("cache-control", "surrogate-control", "expires")
 """How the names of these headers end. CDNs prefer their own, such as `CDN-Cache-Control`."""
+_X_HEADERS = ("x-ratelimit-limit", "x-ratelimit-remaining", "x-ratelimit-reset")
 _TIME_UNITS = (("day", 86_400), ("hour", 3600), ("minute", 60))
 
 
@@ -121,8 +123,13 @@ class Verdict:
     """The policy, key and cost of each rule that applied to the request."""
     result: AtomicDecision | None = None
     """The decisions on the `checks`. It is `None` if the call failed, or if no rule applied."""
-    shows_limits: bool = True
-    """False if the middleware's option `headers` has turned the `RateLimit` headers off."""
+    header_style: HeaderStyle = "ietf"
+    """Which rate limit headers the middleware's option `headers` has chosen."""
+
+    @property
+    def shows_limits(self) -> bool:
+        """False if the middleware's option `headers` has turned the rate limit headers off."""
+        return self.header_style != "none"
 
     @property
     def allowed(self) -> bool:
@@ -204,9 +211,21 @@ class BodyLength:
         return self._left <= 0
 
 
+class Settings(NamedTuple):
+    rules: Sequence[Rule]
+    header_style: HeaderStyle
+    is_refundable: bool
+
+
 def validate_setup(
-    client: object, rules: Sequence[Rule], on_rejected: object, headers: bool, *, is_async: bool
-) -> None:
+    client: object,
+    rules: Sequence[Rule],
+    on_rejected: object,
+    headers: HeaderStyle | bool,
+    refundable: bool,
+    *,
+    is_async: bool,
+) -> Settings:
     """Refuses the arguments of a middleware that could not limit as it was meant to."""
     if not hasattr(client, "check_all") or isinstance(client, Client if is_async else AsyncClient):
         expected = "an AsyncClient" if is_async else "a Client"
@@ -217,61 +236,87 @@ def validate_setup(
     for rule in rules:
         require_type("each rule", rule, Rule, "a Rule")
     require_optional_function("on_rejected", on_rejected)
-    require_type("headers", headers, bool, "True or False")
+    require_type("refundable", refundable, bool, "True or False")
+    if isinstance(headers, bool):
+        headers = "ietf" if headers else "none"
+    require_header_style(headers)
+    return Settings(rules, headers, refundable)
 
 
 def evaluate(
-    client: Limiter, rules: Iterable[Rule], request: object, address: str | None, headers: bool
+    client: Limiter,
+    settings: Settings,
+    request: object,
+    address: str | None,
+    environ: MutableMapping[str, Any],
 ) -> tuple[Verdict, Permits | None]:
-    """Decides a request. The caller must release its permits, if it gets any."""
-    if not (checks := _checks(rules, request, address)):
-        return Verdict(HTTPStatus.OK, {}, shows_limits=headers), None
-    if any(check.key == "" for check in checks):
-        return Verdict(HTTPStatus.BAD_REQUEST, {}, tuple(checks)), None
+    """Decides a request, and puts `Admitted` into `environ`. The caller releases any permits."""
+    checks = _checks(settings.rules, request, address)
+    permits = held = None
     try:
-        if not isinstance(client, Client):
-            return _from_result(checks, client.check_all(checks), headers), None
-        admission = client._admit(checks)
+        if not checks or any(check.key == "" for check in checks):
+            verdict = _without_asking(checks, settings.header_style)
+        elif not isinstance(client, Client):
+            verdict = _from_result(checks, client.check_all(checks), settings.header_style)
+        else:
+            admission = client._admit(checks, settings.is_refundable)
+            verdict = _from_result(checks, admission.result, settings.header_style)
+            if admission.is_open:
+                permits = Permits(client, admission)
+                held = Held(admission, client._run)
     except (InvalidRequestError, UnavailableError) as error:
-        return _from_error(checks, error), None
-    permits = Permits(client, admission) if admission.is_open else None
-    return _from_result(checks, admission.result, headers), permits
+        verdict = _from_error(checks, error, settings.header_style)
+    if verdict.allowed:
+        Admitted(verdict.result, settings.is_refundable, held)._attach(environ)
+    return verdict, permits
 
 
 async def evaluate_async(
-    client: AsyncLimiter, rules: Iterable[Rule], request: object, address: str | None, headers: bool
+    client: AsyncLimiter,
+    settings: Settings,
+    request: object,
+    address: str | None,
+    scope: MutableMapping[str, Any],
 ) -> tuple[Verdict, AsyncReservation | None]:
-    """Decides a request. The caller must enter its reservation, if it gets one."""
-    if not (checks := _checks(rules, request, address)):
-        return Verdict(HTTPStatus.OK, {}, shows_limits=headers), None
-    if any(check.key == "" for check in checks):
-        return Verdict(HTTPStatus.BAD_REQUEST, {}, tuple(checks)), None
+    """Like `evaluate`. The caller must enter the reservation, if it gets one."""
+    checks = _checks(settings.rules, request, address)
+    reservation = None
+    held: Held[Awaitable[None]] | None = None
     try:
-        if not isinstance(client, AsyncClient):
-            return _from_result(checks, await client.check_all(checks), headers), None
-        admission = await client._admit(checks)
+        if not checks or any(check.key == "" for check in checks):
+            verdict = _without_asking(checks, settings.header_style)
+        elif not isinstance(client, AsyncClient):
+            verdict = _from_result(checks, await client.check_all(checks), settings.header_style)
+        else:
+            admission = await client._admit(checks, settings.is_refundable)
+            verdict = _from_result(checks, admission.result, settings.header_style)
+            if admission.is_open:
+                reservation = AsyncReservation(client, admission)
+                held = Held(admission, client._close_reservation)
     except (InvalidRequestError, UnavailableError) as error:
-        return _from_error(checks, error), None
-    reservation = AsyncReservation(client, admission) if admission.is_open else None
-    return _from_result(checks, admission.result, headers), reservation
+        verdict = _from_error(checks, error, settings.header_style)
+    if verdict.allowed:
+        AsyncAdmitted(verdict.result, settings.is_refundable, held)._attach(scope)
+    return verdict, reservation
 
 
 def add_verdict_for(error: BaseException, verdicts: list[Verdict]) -> Verdict | None:
     """If a handler has raised a denial or an outage, adds a verdict to those of its request."""
-    verdict = _from_raised(error, all(earlier.shows_limits for earlier in verdicts))
+    shows_limits = all(earlier.shows_limits for earlier in verdicts)
+    verdict = _from_raised(error, _style_of(verdicts) if shows_limits else "none")
     if verdict:
         verdicts.append(verdict)
     return verdict
 
 
-def _from_raised(error: BaseException, with_headers: bool) -> Verdict | None:
+def _from_raised(error: BaseException, style: HeaderStyle) -> Verdict | None:
     match error:
         case RateLimitExceededError():
-            return _from_result([], error.result, with_headers)
+            return _from_result([], error.result, style)
         case InvalidRequestError() | UnavailableError() if _is_temporary(error):
-            return _from_error([], error)
+            return _from_error([], error, style)
         case ExceptionGroup():  # A denial in one task must not hide a bug in another.
-            verdicts = [_from_raised(member, with_headers) for member in error.exceptions]
+            verdicts = [_from_raised(member, style) for member in error.exceptions]
             return verdicts[0] if all(verdicts) else None
     return None
 
@@ -281,17 +326,20 @@ def response_headers(
 ) -> list[tuple[str, str]]:
     """Returns all headers of a response to which the application has given the headers `present`.
 
-    The `RateLimit` headers are lists, so ours may follow the application's own. `Retry-After`
-    may appear only once.
+    The `RateLimit` headers are lists, so ours may follow the application's own. The others may
+    appear only once: its `Retry-After` stays, and so do its `X-RateLimit` headers if it is served.
     """
     headers = _combined_headers(verdicts)
     kept = list(present)
     if not all(verdict.allowed for verdict in verdicts):
-        kept = [pair for pair in kept if not pair[0].lower().endswith(_CACHING_HEADERS)]
+        replaced = _CACHING_HEADERS + (_X_HEADERS if "X-RateLimit-Limit" in headers else ())
+        kept = [pair for pair in kept if not pair[0].lower().endswith(replaced)]
         headers["Cache-Control"] = "no-store"
     existing = {(name.lower(), value) for name, value in kept}
     if any(name == "retry-after" for name, _ in existing):
         headers.pop("Retry-After", None)
+    if any(name in _X_HEADERS for name, _ in existing):
+        headers = {name: value for name, value in headers.items() if name.lower() not in _X_HEADERS}
     return kept + [
         (name, value) for name, value in headers.items() if (name.lower(), value) not in existing
     ]
@@ -305,9 +353,15 @@ def _combined_headers(verdicts: Sequence[Verdict]) -> dict[str, str]:
     shown: list[Decision] = []
     for verdict in verdicts:
         headers |= verdict.headers
-        if verdict.result is not None and "RateLimit-Policy" in verdict.headers:
+        if verdict.result is not None and verdict.shows_limits:
             shown += verdict.result.decisions
-    return headers | AtomicDecision(True, 0, tuple(shown)).headers()
+    return headers | AtomicDecision(True, 0, tuple(shown)).headers(_style_of(verdicts))
+
+
+def _style_of(verdicts: Sequence[Verdict]) -> HeaderStyle:
+    """Returns the style that has the headers of all layers."""
+    styles = {verdict.header_style for verdict in verdicts} - {"none"}
+    return "both" if len(styles) > 1 else next(iter(styles), "ietf")
 
 
 def _checks(rules: Iterable[Rule], request: object, address: str | None) -> list[Check]:
@@ -345,25 +399,30 @@ def _require_address(rule: Rule, address: str | None) -> str:
     )
 
 
-def _from_result(checks: list[Check], result: AtomicDecision, with_headers: bool) -> Verdict:
+def _without_asking(checks: list[Check], style: HeaderStyle) -> Verdict:
+    """Decides a request that is exempt from all rules, or that lacks a key."""
+    status = HTTPStatus.BAD_REQUEST if checks else HTTPStatus.OK
+    return Verdict(status, {}, tuple(checks), None, style)
+
+
+def _from_result(checks: list[Check], result: AtomicDecision, style: HeaderStyle) -> Verdict:
     if result.allowed:
         status = HTTPStatus.OK
     elif any(map(_is_denial, result.decisions)):
         status = HTTPStatus.TOO_MANY_REQUESTS
     else:
         status = HTTPStatus.SERVICE_UNAVAILABLE
-    headers = result.headers()
-    if not with_headers:
-        headers = {name: value for name, value in headers.items() if name == "Retry-After"}
-    return Verdict(status, headers, tuple(checks), result, with_headers)
+    return Verdict(status, result.headers(style), tuple(checks), result, style)
 
 
-def _from_error(checks: list[Check], error: InvalidRequestError | UnavailableError) -> Verdict:
+def _from_error(
+    checks: list[Check], error: InvalidRequestError | UnavailableError, style: HeaderStyle
+) -> Verdict:
     if _is_temporary(error):
         headers = {"Retry-After": str(max(1, ceil(error.retry_after)))}
-        return Verdict(HTTPStatus.SERVICE_UNAVAILABLE, headers, tuple(checks))
+        return Verdict(HTTPStatus.SERVICE_UNAVAILABLE, headers, tuple(checks), None, style)
     if error.code in SENDER_ERRORS:
-        return Verdict(HTTPStatus.BAD_REQUEST, {}, tuple(checks))
+        return Verdict(HTTPStatus.BAD_REQUEST, {}, tuple(checks), None, style)
     raise error
 
 

@@ -629,8 +629,8 @@ class Client:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _admit(self, checks: Sequence[Check]) -> Admission:
-        admission = Admission(self._core, checks)
+    def _admit(self, checks: Sequence[Check], is_refundable: bool) -> Admission:
+        admission = Admission(self._core, checks, is_refundable)
         self._run(admission.open())
         return admission
 

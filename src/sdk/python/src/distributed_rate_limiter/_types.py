@@ -5,11 +5,12 @@ from dataclasses import dataclass
 from datetime import datetime
 from enum import Enum
 from math import ceil
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias, get_args
 
 Source: TypeAlias = Literal["owner", "forwarded", "cached", "degraded", "unlimited", "blocked"]
 LimitType: TypeAlias = Literal["sliding_window", "token_bucket", "calendar_quota", "concurrency"]
 InlineLimit: TypeAlias = str | Sequence[str] | None
+HeaderStyle: TypeAlias = Literal["ietf", "x-ratelimit", "both", "none"]
 OverrideLayer: TypeAlias = Literal["block", "temporary", "permanent"]
 OverrideField: TypeAlias = Literal["limits", "tier", "reset_day", "timezone"]
 
@@ -174,26 +175,22 @@ class AtomicDecision:
     def __bool__(self) -> bool:
         return self.allowed
 
-    def headers(self) -> dict[str, str]:
+    def headers(self, style: HeaderStyle = "ietf") -> dict[str, str]:
         """Builds the rate limit headers for your own HTTP response.
 
+        Args:
+            style: Which headers to build. See `HeaderStyle`.
+
         Returns:
-            The headers `RateLimit-Policy`, `RateLimit` and, after a denial, `Retry-After`, as a
-            node would send them. A header that would be empty is left out.
+            The headers of that style and, after a denial, `Retry-After`, as a node would send them.
+            A header that would be empty is left out.
         """
+        require_header_style(style)
         quotas = [quota for decision in self.decisions for quota in _quotas(decision)]
-        tightest: dict[str, _Quota] = {}
-        for quota in quotas:
-            if quota.name not in tightest or quota.slack < tightest[quota.name].slack:
-                tightest.pop(quota.name, None)
-                tightest[quota.name] = quota
-        # The caller cannot use the other policies' permits while one of its keys is blocked.
-        usages = [q for q in tightest.values() if q.is_block] or tightest.values()
-        headers = {
-            "RateLimit-Policy": ", ".join(q.policy for q in tightest.values()),
-            "RateLimit": ", ".join(q.usage for q in usages if q.usage),
-            "Retry-After": "" if self.allowed else str(ceil(self.retry_after)),
-        }
+        headers = _ietf_headers(quotas) if style in ("ietf", "both") else {}
+        if style in ("x-ratelimit", "both"):
+            headers |= _x_ratelimit_headers(quotas)
+        headers["Retry-After"] = "" if self.allowed else str(ceil(self.retry_after))
         return {name: value for name, value in headers.items() if value}
 
 
@@ -363,6 +360,38 @@ class _Quota(NamedTuple):
     slack: tuple[float, ...]
     """Lowest for a block, then for the longest wait, and then for the fewest remaining permits."""
     is_block: bool = False
+    decision: Decision | None = None
+    """Is set if this limit has decided."""
+
+
+def require_header_style(style: object) -> None:
+    if style not in get_args(HeaderStyle):
+        raise ValueError(f"headers must be ietf, x-ratelimit, both or none, not {style!r}")
+
+
+def _ietf_headers(quotas: list[_Quota]) -> dict[str, str]:
+    tightest: dict[str, _Quota] = {}
+    for quota in quotas:
+        if quota.name not in tightest or quota.slack < tightest[quota.name].slack:
+            tightest.pop(quota.name, None)
+            tightest[quota.name] = quota
+    # The caller cannot use the other policies' permits while one of its keys is blocked.
+    usages = [q for q in tightest.values() if q.is_block] or tightest.values()
+    return {
+        "RateLimit-Policy": ", ".join(q.policy for q in tightest.values()),
+        "RateLimit": ", ".join(q.usage for q in usages if q.usage),
+    }
+
+
+def _x_ratelimit_headers(quotas: list[_Quota]) -> dict[str, str]:
+    tightest = min(quotas, key=lambda quota: quota.slack, default=None)
+    if tightest is None or tightest.decision is None:
+        return {}
+    return {
+        "X-RateLimit-Limit": str(tightest.decision.limit),
+        "X-RateLimit-Remaining": str(tightest.decision.remaining),
+        "X-RateLimit-Reset": str(ceil(tightest.decision.reset_after)),
+    }
 
 
 def _quotas(decision: Decision) -> list[_Quota]:
@@ -373,7 +402,7 @@ def _quotas(decision: Decision) -> list[_Quota]:
     if is_block and decision.source == "blocked":
         name = decision.policy
         usage = f'"{name}";r=0;t={ceil(seconds)}'
-        return [_Quota(name, f'"{name}";q=0', usage, (-1, -seconds), is_block)]
+        return [_Quota(name, f'"{name}";q=0', usage, (-1, -seconds), is_block, decision)]
     if not decision.has_counts:
         return []
 
@@ -390,5 +419,5 @@ def _quotas(decision: Decision) -> list[_Quota]:
         usage = f'"{item.name}";r={min(decision.remaining, _MAX_INTEGER)};t={ceil(seconds)}'
         wait_rank = 1 if decision.allowed else -seconds
         slack = (-1 if is_block else 0, wait_rank, decision.remaining, item.limit)
-        quotas.append(_Quota(item.name, policy, usage, slack, is_block))
+        quotas.append(_Quota(item.name, policy, usage, slack, is_block, decision))
     return quotas

@@ -17,6 +17,7 @@ from typing import TypeAlias
 from . import _asgi_exchange
 from ._asgi_exchange import admit, send_rejection, track_response
 from ._middleware import AsyncLimiter, Rule, Verdict, validate_setup
+from ._types import HeaderStyle
 
 __all__ = [  # noqa: RUF022 (the API reference has this order)
     "RateLimitMiddleware",
@@ -75,7 +76,8 @@ class RateLimitMiddleware:
         rules: Iterable[Rule],
         on_rejected: Callable[[Scope, Verdict], App | None] | None = None,
         *,
-        headers: bool = True,
+        headers: HeaderStyle | bool = "ietf",
+        refundable: bool = False,
     ) -> None:
         """Wraps an application.
 
@@ -88,16 +90,18 @@ class RateLimitMiddleware:
                 and a `distributed_rate_limiter.Verdict`. It returns `None` for the default
                 response, or an ASGI application that answers instead, such as a Starlette
                 `Response`.
-            headers: Whether to add the `RateLimit` and `RateLimit-Policy` headers to every
-                response. `Retry-After` is sent either way.
+            headers: Which rate limit headers to add to every response. See
+                `distributed_rate_limiter.HeaderStyle`.
+            refundable: Whether a handler may call `distributed_rate_limiter.AsyncAdmitted.refund`.
+                Each request then takes a second round trip, when it ends.
         """
         self.app = app
         """The application that the middleware protects."""
         self._client = client
-        self._rules = tuple(rules)
         self._on_rejected = on_rejected
-        self._headers = headers
-        validate_setup(client, self._rules, on_rejected, headers, is_async=True)
+        self._settings = validate_setup(
+            client, tuple(rules), on_rejected, headers, refundable, is_async=True
+        )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in ("http", "websocket"):
@@ -105,7 +109,7 @@ class RateLimitMiddleware:
         await track_response(self._serve, _problem, scope, receive, send)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async with admit(self._client, self._rules, scope, scope, self._headers) as verdict:
+        async with admit(self._client, self._settings, scope, scope) as verdict:
             if verdict.allowed:
                 await self.app(scope, receive, send)
             else:

@@ -34,7 +34,7 @@ from fastapi.responses import JSONResponse
 
 from ._asgi_exchange import App, Receive, Scope, Send, admit, track_response
 from ._middleware import VERDICTS, AsyncLimiter, Rule, Verdict, validate_setup
-from ._types import AtomicDecision
+from ._types import AtomicDecision, HeaderStyle
 
 __all__ = ["RateLimit", "ResponseMiddleware"]
 
@@ -89,7 +89,8 @@ class RateLimit:
         client: AsyncLimiter,
         *rules: Rule,
         on_rejected: Callable[[HTTPConnection, Verdict], Exception | None] | None = None,
-        headers: bool = True,
+        headers: HeaderStyle | bool = "ietf",
+        refundable: bool = False,
     ) -> None:
         """Creates the dependency.
 
@@ -100,14 +101,16 @@ class RateLimit:
             on_rejected: A plain function that is called for each rejected request, with the request
                 and a `distributed_rate_limiter.Verdict`. It returns `None` for the default
                 response, or an exception to raise instead, such as an `HTTPException`.
-            headers: Whether to add the `RateLimit` and `RateLimit-Policy` headers to every
-                response. `Retry-After` is sent either way.
+            headers: Which rate limit headers to add to every response. See
+                `distributed_rate_limiter.HeaderStyle`.
+            refundable: Whether a handler may call `distributed_rate_limiter.AsyncAdmitted.refund`.
+                Each request then takes a second round trip, when it ends.
         """
         self._client = client
-        self._rules = rules
         self._on_rejected = on_rejected
-        self._headers = headers
-        validate_setup(client, self._rules, on_rejected, headers, is_async=True)
+        self._settings = validate_setup(
+            client, rules, on_rejected, headers, refundable, is_async=True
+        )
 
     async def __call__(self, request: HTTPConnection) -> AsyncIterator[AtomicDecision | None]:
         if VERDICTS not in request.scope:
@@ -115,7 +118,7 @@ class RateLimit:
                 "RateLimit cannot see this application's responses; import ResponseMiddleware "
                 f"from {__name__}, and call app.add_middleware(ResponseMiddleware)"
             )
-        admission = admit(self._client, self._rules, request, request.scope, self._headers)
+        admission = admit(self._client, self._settings, request, request.scope)
         async with admission as verdict:
             if not verdict.allowed:
                 custom = self._on_rejected(request, verdict) if self._on_rejected else None

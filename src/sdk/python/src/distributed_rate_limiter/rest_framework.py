@@ -41,6 +41,7 @@ from ._errors import UnavailableError
 from ._hosts import node_key, sliding_window
 from ._middleware import Limiter, Rule, Verdict, evaluate, validate_setup
 from ._sync import Client
+from ._types import HeaderStyle
 
 __all__ = [  # noqa: RUF022 (the API reference has this order)
     "RateLimitThrottle",
@@ -73,8 +74,13 @@ class RateLimitThrottle(throttling.BaseThrottle):  # type: ignore[misc]  # The b
     The functions of a rule receive the framework's `Request`. A rule without a `key` counts the
     caller's address, which it takes from `X-Forwarded-For` only if `NUM_PROXIES` is set.
     """
-    headers: ClassVar[bool] = True
-    """Whether to add the `RateLimit` and `RateLimit-Policy` headers to every response."""
+    headers: ClassVar[HeaderStyle | bool] = "ietf"
+    """Which rate limit headers to add to every response."""
+    refundable: ClassVar[bool] = False
+    """Whether a view may call `distributed_rate_limiter.Admitted.refund`.
+
+    Each request then takes a second round trip, when it ends.
+    """
 
     def on_rejected(self, request: Any, verdict: Verdict) -> Exception | None:
         """Is called for each rejected request. Override it to log or to change the response.
@@ -98,9 +104,11 @@ class RateLimitThrottle(throttling.BaseThrottle):  # type: ignore[misc]  # The b
                 f"add {_MIDDLEWARE!r} to the setting MIDDLEWARE"
             )
 
-        validate_setup(self.client, self.rules, self.on_rejected, self.headers, is_async=False)
+        setup = validate_setup(
+            self.client, self.rules, self.on_rejected, self.headers, self.refundable, is_async=False
+        )
         address = _client_address(request, self.get_ident)
-        verdict, permits = evaluate(self.client, self.rules, request, address, self.headers)
+        verdict, permits = evaluate(self.client, setup, request, address, request.META)
         if has_middleware:
             request.rate_limit_verdicts.append(verdict)
             if permits:

@@ -30,6 +30,7 @@ from ._middleware import (
     response_headers,
     validate_setup,
 )
+from ._types import HeaderStyle
 
 __all__ = ["RateLimitMiddleware", "error_response"]
 
@@ -82,7 +83,8 @@ class RateLimitMiddleware:
         rules: Iterable[Rule],
         on_rejected: Callable[[WSGIEnvironment, Verdict], WSGIApplication | None] | None = None,
         *,
-        headers: bool = True,
+        headers: HeaderStyle | bool = "ietf",
+        refundable: bool = False,
     ) -> None:
         """Wraps an application.
 
@@ -94,16 +96,18 @@ class RateLimitMiddleware:
             on_rejected: A function that is called for each rejected request, with the environ and a
                 `distributed_rate_limiter.Verdict`. It returns `None` for the default response, or a
                 WSGI application that answers instead, such as a Flask `Response`.
-            headers: Whether to add the `RateLimit` and `RateLimit-Policy` headers to every
-                response. `Retry-After` is sent either way.
+            headers: Which rate limit headers to add to every response. See
+                `distributed_rate_limiter.HeaderStyle`.
+            refundable: Whether a handler may call `distributed_rate_limiter.Admitted.refund`.
+                Each request then takes a second round trip, when it ends.
         """
         self.app = app
         """The application that the middleware protects."""
         self._client = client
-        self._rules = tuple(rules)
         self._on_rejected = on_rejected
-        self._headers = headers
-        validate_setup(client, self._rules, on_rejected, headers, is_async=False)
+        self._settings = validate_setup(
+            client, tuple(rules), on_rejected, headers, refundable, is_async=False
+        )
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         if VERDICTS in environ:  # An outer layer adds the headers.
@@ -116,7 +120,7 @@ class RateLimitMiddleware:
 
     def _serve(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         address = environ.get("REMOTE_ADDR")
-        verdict, permits = evaluate(self._client, self._rules, environ, address, self._headers)
+        verdict, permits = evaluate(self._client, self._settings, environ, address, environ)
         environ[VERDICTS].append(verdict)
 
         app = self._run_app if verdict.allowed else self._rejection(environ, verdict)

@@ -47,7 +47,7 @@ export const fastifyRateLimit: Host<Options> = {
   async application(backend, prefix, { route = {}, ...options } = {}) {
     const storage =
       "client" in backend
-        ? { store: createStore(backend.client, { prefix }) }
+        ? { store: createStore(backend.client, { prefix, policy: backend.policy }) }
         : { redis: backend.redis, nameSpace: prefix };
     const app = Fastify({ trustProxy: true, pluginTimeout: 0 });
     await app.register(plugin, { max: 2, timeWindow: HOUR_MS, ...storage, ...options });

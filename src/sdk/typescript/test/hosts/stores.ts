@@ -78,7 +78,7 @@ export function describeStores({ client, connect, adminToken }: Servers): void {
     test("refuse invalid options at start", () => {
       assert.throws(() => new RateLimitStore(client, { polcy: "five" } as never), /no option/);
       assert.throws(() => new RateLimitStore({ client } as never), /must be a Client/);
-      assert.throws(() => createStore(client, { policy: "five" } as never), /no option/);
+      assert.throws(() => createStore(client, { polcy: "five" } as never), /no option/);
       const store = new RateLimitStore(client, { policy: "five" });
       assert.throws(
         () => rateLimit({ store, limit: () => 5, logger: SILENT_LOGGER }),
@@ -158,6 +158,17 @@ export function describeStores({ client, connect, adminToken }: Servers): void {
       const getAsAdmin = await deploy(t, expressRateLimit, admin, options, "");
       await getAsAdmin("/reset");
       assert.equal((await getAsAdmin("/get")).body, "0");
+    });
+
+    test("apply a policy's plans with Fastify, except to a route with its own limit", async (t) => {
+      const key = randomUUID();
+      await connect({ token: adminToken }).setOverride("plans", key, { tier: "pro" });
+      const backend = { client, policy: "plans" };
+      const options = { keyGenerator: () => key, route: { max: 1 } };
+      const get = await deploy(t, fastifyRateLimit, backend, options, "");
+      assert.deepEqual(statusesOf(await send(get, ["/a", "/a"])), [200, 429]);
+      assert.equal(admitted(await times(12, () => get())), 10);
+      await assert.rejects(deploy(t, fastifyRateLimit, backend, { ban: 1 }), /block_for/);
     });
 
     test("free no permit when a denied request is refunded", async (t) => {
