@@ -21,7 +21,7 @@ export function rateLimitHeaders(
   result: Decision | AtomicDecision,
   style: HeaderStyle = "ietf",
 ): Record<string, string> {
-  validateStyle(style);
+  validateStyle('"style" of rateLimitHeaders', style);
   const decisions = "decisions" in result ? result.decisions : [result];
   const quotas = decisions.filter(hasQuota).flatMap(quotasOf);
   return {
@@ -31,9 +31,9 @@ export function rateLimitHeaders(
   };
 }
 
-export function validateStyle(style: HeaderStyle): void {
+export function validateStyle(name: string, style: HeaderStyle): void {
   if (!STYLES.includes(style)) {
-    throw new TypeError(`"headers" must be one of ${STYLES.join(", ")}, but is ${style}`);
+    throw new TypeError(`${name} must be one of ${STYLES.join(", ")}, but is ${style}`);
   }
 }
 

@@ -167,7 +167,7 @@ export function createEvaluator<Request extends object>(
   rules.forEach(validateRule);
   const { headers = true, refundable = false } = options;
   const style = headers === true ? "ietf" : headers === false ? "none" : headers;
-  validateStyle(style);
+  validateStyle('"headers" of rateLimit', style);
 
   return async (request, isOpen) => {
     const checks: Check[] = [];
