@@ -1,8 +1,8 @@
-//! The headers `RateLimit`, `RateLimit-Policy` and `Retry-After`.
+//! The headers that the layer adds to a response.
 
 use std::time::Duration;
 
-use http::header::{HeaderValue, RETRY_AFTER};
+use http::header::{CACHE_CONTROL, HeaderValue, RETRY_AFTER};
 use http::{HeaderMap, Response};
 use ratelimit_core::decision::Decision;
 use ratelimit_core::types::{HeaderStyle, Quota, QuotaUsage, Source, ceil_seconds, render_quotas};
@@ -19,9 +19,10 @@ pub(super) fn retry_after(decision: &Decision) -> Option<Duration> {
     (!decision.allowed).then(|| decision.retry_after.max(MIN_RETRY_AFTER))
 }
 
-/// Adds the `RateLimit` headers of the decisions that have a quota.
+/// Adds the headers of the decisions that have a quota, to those that inner layers have added.
 pub(super) fn add_quota_headers<'a, B>(
     response: &mut Response<B>,
+    style: HeaderStyle,
     policies: impl IntoIterator<Item = &'a str>,
     decisions: &[Decision],
 ) {
@@ -45,12 +46,31 @@ pub(super) fn add_quota_headers<'a, B>(
             }),
         })
         .collect();
-    render_quotas(&quotas, HeaderStyle::Ietf, |name, value| {
-        // Both headers are lists, to which an inner layer may already have added its own limit.
-        if let Ok(value) = HeaderValue::try_from(value) {
+    let mut single_limit = HeaderMap::new();
+    render_quotas(&quotas, style, |name, value| {
+        let Ok(value) = HeaderValue::try_from(value) else {
+            return;
+        };
+        // The IETF's headers are lists.
+        if name.starts_with("x-") {
+            single_limit.insert(name, value);
+        } else {
             headers.append(name, value);
         }
     });
+
+    // The `X-RateLimit` headers describe the limit that has denied, or has the fewest permits left.
+    let is_denied = decisions.iter().any(|decision| !decision.allowed);
+    if is_denied || remaining(&single_limit) < remaining(headers) {
+        headers.extend(single_limit);
+    }
+}
+
+/// Without the header, there is no limit.
+fn remaining(headers: &HeaderMap) -> u64 {
+    let value = headers.get("x-ratelimit-remaining");
+    let number = value.and_then(|value| value.to_str().ok()?.parse().ok());
+    number.unwrap_or(u64::MAX)
 }
 
 const fn has_quota(decision: &Decision) -> bool {
@@ -64,6 +84,19 @@ const fn has_quota(decision: &Decision) -> bool {
 pub(super) fn add_retry_after(headers: &mut HeaderMap, retry_after: Duration) {
     let seconds = ceil_seconds(ceil_millis(retry_after));
     headers.entry(RETRY_AFTER).or_insert_with(|| seconds.into());
+}
+
+/// Keeps a cache from serving one caller's rejection to the next.
+pub(super) fn forbid_caching(headers: &mut HeaderMap) {
+    // CDNs prefer their own headers, such as `CDN-Cache-Control` (RFC 9213), to `Cache-Control`.
+    const ENDINGS: [&str; 3] = ["cache-control", "surrogate-control", "expires"];
+    let is_for_caches = |name: &str| ENDINGS.iter().any(|ending| name.ends_with(ending));
+    let names = headers.keys().filter(|name| is_for_caches(name.as_str()));
+    let names: Vec<_> = names.cloned().collect();
+    for name in names {
+        headers.remove(name);
+    }
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
 }
 
 pub(super) fn ceil_millis(duration: Duration) -> u64 {
@@ -80,7 +113,7 @@ mod tests {
             let mut decision = Decision::deny(100, Duration::from_millis(retry_after_ms));
             decision.reset_after = Duration::from_secs(60);
             let mut response = Response::new(());
-            add_quota_headers(&mut response, ["api"], &[decision]);
+            add_quota_headers(&mut response, HeaderStyle::Ietf, ["api"], &[decision]);
             add_retry_after(response.headers_mut(), retry_after(&decision).unwrap());
             let headers = response.headers();
             assert_eq!(headers["ratelimit"], format!("\"api\";r=0;t={expected}"));

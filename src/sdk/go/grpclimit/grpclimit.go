@@ -41,7 +41,8 @@ import (
 // [Interceptor.Unary] and [Interceptor.Stream].
 //
 // A denied call fails with the code ResourceExhausted. A handler can read the decision with
-// [ratelimit.DecisionFromContext].
+// [ratelimit.DecisionFromContext], and refund the call or keep its permit with
+// [ratelimit.AdmissionFromContext].
 //
 // The RateLimit and RateLimit-Policy headers are sent as header metadata. If a call fails before its
 // first response, they are sent as trailer metadata instead, because a caller's retry policy does
@@ -65,26 +66,31 @@ type Interceptor struct {
 	// message of a unary call, and nil for a stream.
 	Checks func(ctx context.Context, fullMethod string, request any) []ratelimit.Check
 
-	// OmitHeaders turns off the RateLimit and RateLimit-Policy metadata. A denial
-	// still gets Retry-After.
+	// Headers chooses the rate limit metadata. The default is ratelimit.HeadersIETF.
+	Headers ratelimit.HeaderStyle
+
+	// OmitHeaders turns off the rate limit metadata, as ratelimit.HeadersNone does.
 	OmitHeaders bool
 
 	// OnDenied returns the error with which a denied call fails. If it returns nil,
-	// the call proceeds. The default is to return the result of DenialError, which
-	// your hook must also do if it only logs the denial.
+	// the call fails with the result of DenialError. To let the call pass, return
+	// Proceed.
 	OnDenied func(context.Context, ratelimit.Denial) error
 
 	// OnError returns the error with which a call fails if it could not be checked.
-	// It receives the error that Client returned. If it returns nil, the call
-	// proceeds. By default, the code is Unavailable if ratelimit.IsTemporary is true
-	// of the error, InvalidArgument if ratelimit.IsCallerError is, and Internal
-	// otherwise.
+	// It receives the error that Client returned. If it returns nil, the code is
+	// Unavailable if ratelimit.IsTemporary is true of the error, InvalidArgument if
+	// ratelimit.IsCallerError is, and Internal otherwise. To let the call pass,
+	// return Proceed.
 	//
 	// If the call's context has ended, the call fails without OnError being called.
 	// A caller therefore cannot get past a hook that allows calls by setting a short
 	// deadline.
 	OnError func(context.Context, error) error
 }
+
+// Proceed is what a hook of an [Interceptor] returns to let a rejected call reach its handler.
+var Proceed = errors.New("let the call proceed")
 
 // Unary checks a unary call, and runs its handler if the call is allowed. It is a
 // [grpc.UnaryServerInterceptor], so pass it to [grpc.ChainUnaryInterceptor].
@@ -150,6 +156,7 @@ func (i Interceptor) limit(ctx context.Context, method string, request any, hand
 	defer pending.addToTrailer()
 	checks := i.Checks(ctx, method, request)
 	if len(checks) == 0 {
+		ctx = ratelimit.ContextWithAdmission(ctx, ratelimit.Admission{})
 		return i.handlerStatus(ctx, handler(ctx, pending))
 	}
 	admission, err := i.Client.Admit(ctx, checks...)
@@ -163,6 +170,7 @@ func (i Interceptor) limit(ctx context.Context, method string, request any, hand
 	if err == nil {
 		ctx = ratelimit.ContextWithDecision(ctx, admission.AtomicDecision)
 	}
+	ctx = ratelimit.ContextWithAdmission(ctx, admission)
 	if err := handler(ctx, pending); err != nil {
 		return i.handlerStatus(ctx, err)
 	}
@@ -192,30 +200,39 @@ func (i Interceptor) refusal(ctx context.Context, checks []ratelimit.Check, resu
 	if ctx.Err() != nil {
 		return status.FromContextError(ctx.Err()).Err()
 	}
-	if err != nil {
-		if i.OnError != nil {
-			return i.OnError(ctx, err)
-		}
-		return errorStatus(err)
-	}
-
 	switch {
-	case result.Allowed:
-		return nil
-	case i.OnDenied != nil:
-		return i.OnDenied(ctx, ratelimit.NewDenial(checks, result))
+	case err != nil:
+		return askHook(ctx, err, i.OnError, errorStatus)
+	case !result.Allowed:
+		return askHook(ctx, ratelimit.NewDenial(checks, result), i.OnDenied, DenialError)
 	default:
-		return DenialError(ratelimit.NewDenial(checks, result))
+		return nil
+	}
+}
+
+// askHook returns the error of a rejected call, or nil if hook lets it proceed.
+func askHook[Cause any](ctx context.Context, cause Cause, hook func(context.Context, Cause) error, defaultError func(Cause) error) error {
+	var chosen error
+	if hook != nil {
+		chosen = hook(ctx, cause)
+	}
+	switch {
+	case chosen == nil:
+		return defaultError(cause)
+	case errors.Is(chosen, Proceed):
+		return nil
+	default:
+		return chosen
 	}
 }
 
 func (i Interceptor) metadataOf(result ratelimit.AtomicDecision) metadata.MD {
-	header := http.Header{}
-	result.SetHeaders(header)
+	style := i.Headers
 	if i.OmitHeaders {
-		header.Del("RateLimit")
-		header.Del("RateLimit-Policy")
+		style = ratelimit.HeadersNone
 	}
+	header := http.Header{}
+	style.Set(header, result)
 	md := metadata.MD{}
 	for name, values := range header {
 		md.Set(name, values...)

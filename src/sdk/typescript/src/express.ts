@@ -8,8 +8,8 @@ import { type IncomingMessage, ServerResponse } from "node:http";
 import type { Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import type { Express, NextFunction, Request, RequestHandler, Response } from "express";
+import { type Admitted, findAdmitted } from "./admitted.js";
 import { hasResponse } from "./errors.js";
-import { isBlocked } from "./headers.js";
 import {
   type Computed,
   createEvaluator,
@@ -20,6 +20,8 @@ import {
   type Rule,
   type Verdict,
 } from "./middleware.js";
+import { applyVerdict, headersOf, onResponseEnd } from "./node-response.js";
+import { forbidCaching } from "./response-headers.js";
 
 export type { Computed, Denial, Limiter, MiddlewareOptions, Rejection, Rule };
 
@@ -55,7 +57,7 @@ export function rateLimit(
   rules: Rule<Request> | readonly Rule<Request>[],
   options: RateLimitOptions = {},
 ): RequestHandler {
-  const evaluate = createEvaluator(limiter, rules, options);
+  const evaluate = createEvaluator(limiter, rules, options, (key, req) => key === req.ip);
   const { onRejected = sendMessage } = options;
   return async (req, res, next) => {
     // A response that is pipelined behind another one is not told of a hang-up, but its socket is.
@@ -64,13 +66,12 @@ export function rateLimit(
     let verdict: Verdict | undefined;
     try {
       verdict = await evaluate(req, isOpen);
-      const { headers, decision, rejection, release } = verdict;
+      const { decision, rejection, release } = verdict;
       // A handler that started now would get no event that tells it to stop.
       if (release && !isOpen()) return release();
-      if (release) onResponseEnd(req, res, release);
-      // An earlier middleware may have listed permits that the caller cannot use.
-      if (decision?.decisions.some(isBlocked)) res.removeHeader("RateLimit");
-      for (const [name, value] of Object.entries(headers)) res.append(name, value);
+      if (release) onResponseEnd(res, release);
+      if (release && handshakes.has(res)) socket.once("close", release);
+      applyVerdict(headersOf(res), verdict);
       res.locals.rateLimit = decision;
       if (rejection) {
         res.status(rejection.status);
@@ -79,6 +80,7 @@ export function rateLimit(
       }
     } catch (error) {
       await verdict?.release?.();
+      if (!res.headersSent) forbidCaching(headersOf(res));
       // Express 4 does not handle rejected promises.
       return next(error);
     }
@@ -86,22 +88,16 @@ export function rateLimit(
   };
 }
 
-function sendMessage({ message }: Rejection, _req: Request, res: Response): void {
-  res.type("text").send(message);
+/**
+ * Returns the object with which a handler can refund its request or keep its permits. It returns
+ * nothing if no middleware has allowed the request.
+ */
+export function admitted(req: Request): Admitted | undefined {
+  return findAdmitted(req);
 }
 
-/**
- * A hang-up is how a stream ordinarily ends. Before the response has begun, it is not the end, or a
- * caller could start any number of handlers by hanging up.
- */
-function onResponseEnd(req: Request, res: Response, listener: () => void): void {
-  if (handshakes.has(res)) req.socket.once("close", listener);
-  res.once("finish", listener);
-  res.once("close", () => {
-    if (res.headersSent) listener();
-    // Without a connection, this is the only event that `res.end()` still emits.
-    else res.once("prefinish", listener);
-  });
+function sendMessage({ message }: Rejection, _req: Request, res: Response): void {
+  res.type("text").send(message);
 }
 
 /** A listener for the `upgrade` event of an HTTP server. */

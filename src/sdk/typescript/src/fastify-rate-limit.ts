@@ -14,11 +14,13 @@ import {
   type Excess,
   failOpenOnlyInOutage,
   InlineCounter,
+  PolicyCounter,
   parseLimit,
   parseWindow,
   Refunds,
   storeKey,
 } from "./store.js";
+import { UnnamedLimiters } from "./unnamed-limiters.js";
 import { type OptionTypes, validateClient, validateOptions } from "./validation.js";
 
 /** How many of a process's latest hits can be refunded. */
@@ -30,6 +32,7 @@ type Callback = (error: Error | null, result?: { current: number; ttl: number })
 
 /** What the plugin passes to a store and to `child`, which differs from its type declarations. */
 interface LimiterOptions {
+  max?: unknown;
   timeWindow?: unknown;
   /** -1 if there is no ban. */
   ban?: number;
@@ -43,17 +46,29 @@ interface LimiterOptions {
 /** The options of {@link createStore}. */
 export interface StoreOptions {
   /**
+   * The name of a policy in the policy file, whose limits then apply in place of the plugin's `max`
+   * and `timeWindow`. The plugin still shows its own `max` in the headers. A route that sets another
+   * `max` or `timeWindow` keeps that limit instead. You cannot combine a policy with `ban` or
+   * `continueExceeding`.
+   */
+  policy?: string;
+  /**
    * Text that is put in front of every key. Use it in place of the plugin's `nameSpace`, which the
-   * plugin does not pass to a store. The default is empty.
+   * plugin does not pass to a store.
+   *
+   * Without a prefix, each registration of the plugin has its own counts.
    */
   prefix?: string;
 }
 
-const OPTION_TYPES: OptionTypes<StoreOptions> = { prefix: ["string", "undefined"] };
+const OPTION_TYPES: OptionTypes<StoreOptions> = {
+  policy: ["string", "undefined"],
+  prefix: ["string", "undefined"],
+};
 
 /**
- * Returns the value for the `store` option of `@fastify/rate-limit`. The store sends the plugin's
- * `max` and `timeWindow` as an inline limit, so the policy file must have
+ * Returns the value for the `store` option of `@fastify/rate-limit`. Without a `policy`, the store
+ * sends the plugin's `max` and `timeWindow` as an inline limit, so the policy file must have
  * `allow_inline_limits = true`.
  *
  * If the store cannot honour the options of the plugin or of a route, registering that plugin or
@@ -66,14 +81,17 @@ export function createStore(client: Client, options: StoreOptions = {}): Fastify
   validateOptions("createStore", options, OPTION_TYPES);
   const shared = {
     client,
-    prefix: options.prefix ?? "",
+    policy: options.policy,
     recentHits: new RecentHits(),
     refunds: new Refunds((message) => console.warn(message)),
     windows: new ComputedWindows(client),
   };
   return class extends Store {
     constructor(limiter: LimiterOptions) {
-      super(shared, limiter);
+      const kind = policyOf(limiter.timeWindow);
+      const isNamed = options.policy !== undefined || options.prefix !== undefined;
+      const mark = isNamed ? "" : UnnamedLimiters.of(client).nextMark(kind);
+      super({ ...shared, prefix: options.prefix ?? mark, plugin: limiter }, limiter);
     }
   };
 }
@@ -81,6 +99,9 @@ export function createStore(client: Client, options: StoreOptions = {}): Fastify
 /** What a store has in common with its children. */
 interface Shared {
   client: Client;
+  policy: string | undefined;
+  /** The options with which the plugin was registered. */
+  plugin: LimiterOptions;
   prefix: string;
   recentHits: RecentHits;
   refunds: Refunds;
@@ -95,6 +116,8 @@ class Store implements FastifyRateLimitStore {
   readonly decr: FastifyRateLimitStore["decr"];
   readonly #shared: Shared;
   readonly #limiter: LimiterOptions;
+  /** The configured policy, if it applies to this limiter. */
+  readonly #policy: string | undefined;
   readonly #prefix: string;
   readonly #excess: Excess;
 
@@ -104,12 +127,15 @@ class Store implements FastifyRateLimitStore {
     const scope = routeInfo ? `${routeInfo.method ?? "manual"}${routeInfo.url ?? ""}` : "global";
     this.#shared = shared;
     this.#limiter = limiter;
-    this.#prefix = `${shared.prefix}${scope} `;
+    this.#policy = configuredPolicyOf(shared, limiter);
+    // Plans and overrides name a key as the application does, whichever route it calls.
+    this.#prefix = this.#policy === undefined ? `${shared.prefix}${scope} ` : shared.prefix;
     this.#excess = excessOf(limiter);
     if (routeInfo && routeInfo.url === undefined) this.decr = this.#refund;
   }
 
   incr(key: string, callback: Callback, windowMs: number, max: number): void {
+    UnnamedLimiters.of(this.#shared.client).endStartUp();
     this.#respond(callback, async () => {
       const options = this.#counterOptions(key, windowMs, max);
       const counter = await this.#counter(options, { startsWindow: true });
@@ -146,9 +172,8 @@ class Store implements FastifyRateLimitStore {
   #counterOptions(clientKey: string, timeWindow: number, max: number): CounterOptions {
     const windowMs = parseWindow("timeWindow", timeWindow);
     return {
-      // Different windows need different names, or each would be taken for a change of the other.
-      // But a function could return a new window, and so get new counts, for every request.
-      policy: this.#isWindowComputed() ? "fastify" : `fastify-${windowMs}`,
+      policy:
+        this.#policy ?? policyOf(this.#isWindowComputed() ? this.#limiter.timeWindow : windowMs),
       key: storeKey(this.#prefix + clientKey),
       limit: parseLimit("max", max),
       windowMs,
@@ -158,6 +183,7 @@ class Store implements FastifyRateLimitStore {
 
   async #counter(options: CounterOptions, { startsWindow = false } = {}) {
     const { client, windows } = this.#shared;
+    if (this.#policy !== undefined) return new PolicyCounter(client, options);
     let { key, windowMs } = options;
     if (this.#isWindowComputed()) {
       const inForce = startsWindow ? windows.open(key, windowMs) : windows.read(key);
@@ -181,6 +207,26 @@ class Store implements FastifyRateLimitStore {
       callback,
     );
   }
+}
+
+/**
+ * Different windows need different names, or each would be taken for a change of the other. But a
+ * function could return a new window, and so get new counts, for every request.
+ */
+function policyOf(timeWindow: unknown): string {
+  return typeof timeWindow === "function" ? "fastify" : `fastify-${timeWindow}`;
+}
+
+/** A route's own limit may be stricter than the policy, which therefore does not replace it. */
+function configuredPolicyOf({ policy, plugin }: Shared, limiter: LimiterOptions) {
+  const hasOwnLimit = limiter.max !== plugin.max || limiter.timeWindow !== plugin.timeWindow;
+  if (policy === undefined || hasOwnLimit) return undefined;
+  if ((limiter.ban ?? -1) >= 0 || limiter.continueExceeding) {
+    throw new TypeError(
+      "the distributed-rate-limiter store cannot combine a policy with ban or continueExceeding; give the policy block_for instead",
+    );
+  }
+  return policy;
 }
 
 /** Refuses the options that need a count of denials that outlives the window. */

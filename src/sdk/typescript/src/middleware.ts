@@ -1,15 +1,28 @@
 // The part of the middleware that does not depend on a framework.
 
+import { withoutPort } from "./address.js";
+import { Holders } from "./admitted.js";
 import { answerDenial, UNAVAILABLE } from "./denial-message.js";
 import { InvalidRequestError, type RateLimiterError, UnavailableError } from "./errors.js";
-import { rateLimitHeaders } from "./headers.js";
-import type { Admission, AtomicDecision, Check, Decision } from "./types.js";
+import { rateLimitHeaders, validateStyle } from "./headers.js";
+import type {
+  Admission,
+  AdmitOptions,
+  AtomicDecision,
+  Check,
+  Decision,
+  HeaderStyle,
+} from "./types.js";
 import { type OptionTypes, validateClient, validateOptions } from "./validation.js";
 
 /** What the middleware needs of a client. A test can give it a stub with this method instead. */
 export interface Limiter {
   /** Decides one request, like {@link distributed-rate-limiter!Client.admit | Client.admit}. */
-  admit(checks: readonly Check[], isOpen: () => boolean): Promise<Admission>;
+  admit(
+    checks: readonly Check[],
+    isOpen: () => boolean,
+    options?: AdmitOptions,
+  ): Promise<Admission>;
 }
 
 /** A function that computes a value from the incoming request. It may be asynchronous. */
@@ -18,8 +31,8 @@ export type Computed<Request, T> = (request: Request) => T | Promise<T>;
 /**
  * Tells the middleware how to turn an incoming request into a check.
  *
- * @typeParam Request What the rule's functions receive. That is the request in Express, and the
- *   context in Hono.
+ * @typeParam Request What the rule's functions receive. That is the request in Express and
+ *   Fastify, and the context in Hono.
  */
 export interface Rule<Request> {
   /** The name of the policy, or a function that returns it. */
@@ -28,6 +41,9 @@ export interface Rule<Request> {
    * Returns the key that the request counts against. If the key is missing, is empty or has more
    * than 256 bytes, the request is rejected with 400. To let a request without a key pass, use
    * `skip`.
+   *
+   * If the key is the client's address, it counts without its port. Any other key counts as it is
+   * written.
    */
   key: Computed<Request, string | number | undefined>;
   /**
@@ -52,13 +68,18 @@ export interface Rule<Request> {
   skip?: Computed<Request, boolean>;
 }
 
-/** The options that the middleware has in both Express and Hono. */
+/** The options that the middleware has in every framework. */
 export interface MiddlewareOptions {
   /**
-   * Whether responses get the headers `RateLimit` and `RateLimit-Policy`. The default is true. This
-   * option does not affect `Retry-After`.
+   * Which rate limit headers responses get. The default is `"ietf"`, for which you can also write
+   * true. False means `"none"`.
    */
-  headers?: boolean;
+  headers?: HeaderStyle | boolean;
+  /**
+   * Whether a handler may {@link distributed-rate-limiter!Admitted.refund | refund} its request. The default is false. Each
+   * request then takes a second round trip, when it ends.
+   */
+  refundable?: boolean;
 }
 
 /** The decision on a denied check, together with the check's key. */
@@ -122,19 +143,31 @@ const RULE_TYPES: OptionTypes<Rule<unknown>> = {
   limit: ["string", "array", "function", "undefined"],
   skip: ["function", "undefined"],
 };
-const OPTION_TYPES = { headers: ["boolean", "undefined"], onRejected: ["function", "undefined"] };
+const OPTION_TYPES = {
+  headers: ["string", "boolean", "undefined"],
+  refundable: ["boolean", "undefined"],
+  onRejected: ["function", "undefined"],
+};
 
-/** Validates the arguments of `rateLimit`, and returns a function that decides a request. */
-export function createEvaluator<Request>(
+/**
+ * Validates the arguments of `rateLimit`, and returns a function that decides a request.
+ *
+ * @param isAddress Says whether a key is the address of the request's client.
+ */
+export function createEvaluator<Request extends object>(
   limiter: Limiter,
   ruleOrRules: Rule<Request> | readonly Rule<Request>[],
   options: MiddlewareOptions,
+  isAddress: (key: string, request: Request) => boolean,
 ): (request: Request, isOpen: () => boolean) => Promise<Verdict> {
   const rules = [ruleOrRules].flat();
   validateClient("rateLimit", limiter, "admit");
   validateOptions("rateLimit", options, OPTION_TYPES);
   if (rules.length === 0) throw new TypeError("rateLimit needs at least one rule");
   rules.forEach(validateRule);
+  const { headers = true, refundable = false } = options;
+  const style = headers === true ? "ietf" : headers === false ? "none" : headers;
+  validateStyle('"headers" of rateLimit', style);
 
   return async (request, isOpen) => {
     const checks: Check[] = [];
@@ -145,16 +178,28 @@ export function createEvaluator<Request>(
       if (key === "") return { headers: {}, rejection: missingKey() };
       const check = await checkOf(rule, request, key);
       if (!check) return { headers: {}, rejection: { ...INVALID } };
-      checks.push(check);
+      const address = withoutPort(check.key);
+      const hasPort = address !== check.key && isAddress(check.key, request);
+      checks.push(hasPort ? { ...check, key: address } : check);
     }
-    if (checks.length === 0) return { headers: {} };
+    const holders = new Holders();
+    if (checks.length === 0) {
+      holders.admit(request, refundable);
+      return { headers: {} };
+    }
 
-    const verdict = await decide(limiter, checks, isOpen);
-    if (options.headers === false) {
-      delete verdict.headers.RateLimit;
-      delete verdict.headers["RateLimit-Policy"];
+    let admission: Admission;
+    try {
+      admission = await limiter.admit(checks, () => holders.isKept || isOpen(), { refundable });
+    } catch (error) {
+      return verdictOnError(checks, error);
     }
-    return verdict;
+    const { allowed, retryAfterMs, decisions } = admission;
+    const decision = { allowed, retryAfterMs, decisions };
+    const verdict = { headers: rateLimitHeaders(decision, style), decision };
+    if (!allowed) return { ...verdict, rejection: rejectionOf(checks, decision) };
+    holders.admit(request, refundable, decision, admission);
+    return { ...verdict, release: admission.release && (() => holders.endResponse()) };
   };
 }
 
@@ -207,30 +252,18 @@ function isValidCost(cost: number): boolean {
   return Number.isSafeInteger(cost) && cost >= 0;
 }
 
-async function decide(
-  limiter: Limiter,
-  checks: readonly Check[],
-  isOpen: () => boolean,
-): Promise<Verdict> {
-  try {
-    const { allowed, retryAfterMs, decisions, release } = await limiter.admit(checks, isOpen);
-    const decision = { allowed, retryAfterMs, decisions };
-    const headers = rateLimitHeaders(decision);
-    if (decision.allowed) return { headers, decision, release };
-    return { headers, decision, rejection: rejectionOf(checks, decision) };
-  } catch (error) {
-    if (error instanceof UnavailableError) {
-      const rejection = { ...UNAVAILABLE, checks, error };
-      return { headers: { ...error.headers }, rejection };
-    }
-    if (error instanceof InvalidRequestError && NO_ROOM_ERRORS.includes(error.code)) {
-      return { headers: { "Retry-After": "1" }, rejection: { ...UNAVAILABLE, checks, error } };
-    }
-    if (error instanceof InvalidRequestError && SENDER_ERRORS.includes(error.code)) {
-      return { headers: {}, rejection: { ...INVALID, checks, error } };
-    }
-    throw error;
+function verdictOnError(checks: readonly Check[], error: unknown): Verdict {
+  if (error instanceof UnavailableError) {
+    const rejection = { ...UNAVAILABLE, checks, error };
+    return { headers: { "Retry-After": error.headers["Retry-After"] ?? "1" }, rejection };
   }
+  if (error instanceof InvalidRequestError && NO_ROOM_ERRORS.includes(error.code)) {
+    return { headers: { "Retry-After": "1" }, rejection: { ...UNAVAILABLE, checks, error } };
+  }
+  if (error instanceof InvalidRequestError && SENDER_ERRORS.includes(error.code)) {
+    return { headers: {}, rejection: { ...INVALID, checks, error } };
+  }
+  throw error;
 }
 
 function rejectionOf(checks: readonly Check[], decision: AtomicDecision): Rejection {

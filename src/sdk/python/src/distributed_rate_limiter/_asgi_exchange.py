@@ -12,11 +12,11 @@ from ._middleware import (
     VERDICTS,
     AsyncLimiter,
     BodyLength,
-    Rule,
+    Settings,
     Verdict,
     add_verdict_for,
     evaluate_async,
-    missing_headers,
+    response_headers,
 )
 
 Scope: TypeAlias = MutableMapping[str, Any]
@@ -31,11 +31,11 @@ _RESPONSE_STARTS = ("http.response.start", "websocket.accept", "websocket.http.r
 
 @asynccontextmanager
 async def admit(
-    client: AsyncLimiter, rules: Iterable[Rule], request: object, scope: Scope, headers: bool
+    client: AsyncLimiter, settings: Settings, request: object, scope: Scope
 ) -> AsyncIterator[Verdict]:
     """Decides a request. Its permits are held until the response or this block has ended."""
     address = scope["client"][0] if scope.get("client") else None
-    verdict, reservation = await evaluate_async(client, rules, request, address, headers)
+    verdict, reservation = await evaluate_async(client, settings, request, address, scope)
     scope.get(VERDICTS, []).append(verdict)
     async with AsyncExitStack() as permits:
         if reservation:
@@ -125,7 +125,6 @@ def _decode(headers: Iterable[tuple[bytes, bytes]]) -> Iterable[tuple[str, str]]
 
 
 def _with_headers(start: Message, verdicts: list[Verdict]) -> Message:
-    headers = list(start.get("headers") or ())
-    for name, value in missing_headers(verdicts, _decode(headers)):
-        headers.append((name.lower().encode(), value.encode()))
-    return {**start, "headers": headers}
+    headers = response_headers(verdicts, _decode(start.get("headers") or ()))
+    encoded = [(name.encode("latin-1").lower(), value.encode("latin-1")) for name, value in headers]
+    return {**start, "headers": encoded}

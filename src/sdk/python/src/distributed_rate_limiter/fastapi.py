@@ -1,19 +1,28 @@
-"""A FastAPI dependency that limits a route or a whole application.
+"""A FastAPI dependency that limits a route.
+
+FastAPI runs no dependency for mounted applications and static files. To limit a whole application,
+use `distributed_rate_limiter.asgi` instead.
 
 ```python
+from fastapi import Depends, FastAPI
 from distributed_rate_limiter import AsyncClient, Rule
 from distributed_rate_limiter.fastapi import RateLimit, ResponseMiddleware
-from fastapi import Depends, FastAPI
 
-limiter = AsyncClient(["http://127.0.0.1:7480"])
-per_user = Rule("demo", key=lambda request: request.headers.get("x-user"))
+limiter = AsyncClient()
+per_user = Rule("api", key=lambda request: request.headers.get("x-user"))
+per_address = Rule("per-address")
 app = FastAPI()
 app.add_middleware(ResponseMiddleware)
 
 
-@app.get("/", dependencies=[Depends(RateLimit(limiter, per_user))])
-async def hello():
+@app.get("/", dependencies=[Depends(RateLimit(limiter, per_user, per_address))])
+async def index():
     return "hello"
+
+
+@app.post("/login", dependencies=[Depends(RateLimit(limiter, Rule("login")))])
+async def login():
+    return "welcome"
 ```
 """
 
@@ -25,7 +34,7 @@ from fastapi.responses import JSONResponse
 
 from ._asgi_exchange import App, Receive, Scope, Send, admit, track_response
 from ._middleware import VERDICTS, AsyncLimiter, Rule, Verdict, validate_setup
-from ._types import AtomicDecision
+from ._types import AtomicDecision, HeaderStyle
 
 __all__ = ["RateLimit", "ResponseMiddleware"]
 
@@ -80,7 +89,8 @@ class RateLimit:
         client: AsyncLimiter,
         *rules: Rule,
         on_rejected: Callable[[HTTPConnection, Verdict], Exception | None] | None = None,
-        headers: bool = True,
+        headers: HeaderStyle | bool = "ietf",
+        refundable: bool = False,
     ) -> None:
         """Creates the dependency.
 
@@ -91,14 +101,16 @@ class RateLimit:
             on_rejected: A plain function that is called for each rejected request, with the request
                 and a `distributed_rate_limiter.Verdict`. It returns `None` for the default
                 response, or an exception to raise instead, such as an `HTTPException`.
-            headers: Whether to add the `RateLimit` and `RateLimit-Policy` headers to every
-                response. `Retry-After` is sent either way.
+            headers: Which rate limit headers to add to every response. See
+                `distributed_rate_limiter.HeaderStyle`.
+            refundable: Whether a handler may call `distributed_rate_limiter.AsyncAdmitted.refund`.
+                Each request then takes a second round trip, when it ends.
         """
         self._client = client
-        self._rules = rules
         self._on_rejected = on_rejected
-        self._headers = headers
-        validate_setup(client, self._rules, on_rejected, headers, is_async=True)
+        self._settings = validate_setup(
+            client, rules, on_rejected, headers, refundable, is_async=True
+        )
 
     async def __call__(self, request: HTTPConnection) -> AsyncIterator[AtomicDecision | None]:
         if VERDICTS not in request.scope:
@@ -106,7 +118,7 @@ class RateLimit:
                 "RateLimit cannot see this application's responses; import ResponseMiddleware "
                 f"from {__name__}, and call app.add_middleware(ResponseMiddleware)"
             )
-        admission = admit(self._client, self._rules, request, request.scope, self._headers)
+        admission = admit(self._client, self._settings, request, request.scope)
         async with admission as verdict:
             if not verdict.allowed:
                 custom = self._on_rejected(request, verdict) if self._on_rejected else None
