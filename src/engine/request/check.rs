@@ -668,7 +668,7 @@ impl Checker {
         let mut pending = from_verdict(
             check,
             context.mode,
-            StampedVerdict::new(verdict, &limits, now),
+            StampedVerdict::new(verdict, query.policy, &limits, now),
         );
         // The verdict is that of a free check, which another limit may have decided.
         if let Ok(decision) = &mut pending.decision

@@ -57,9 +57,9 @@ pub struct StampedVerdict {
 }
 
 impl StampedVerdict {
-    /// A verdict under `limits` that has counted nothing, and waits for no commit.
+    /// A verdict under `limits` of `policy` that has counted nothing, and waits for no commit.
     #[inline]
-    pub(crate) fn new(verdict: Verdict, limits: &Limits, at: SlotTime) -> Self {
+    pub(crate) fn new(verdict: Verdict, policy: &Policy, limits: &Limits, at: SlotTime) -> Self {
         // An HTTP response lists several limits by name, and a denial has its limit as its cause.
         // `100/min` follows from the verdict's numbers, but `10/s burst 50` does not.
         let has_several = limits.as_slice().len() > 1;
@@ -69,7 +69,7 @@ impl StampedVerdict {
             at,
             tag: None,
             commit_seq: None,
-            durability: Durability::None,
+            durability: policy.durability_for(limits),
             limits: (has_several || needs_spelling).then(|| Box::new(limits.clone())),
         }
     }

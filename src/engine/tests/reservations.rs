@@ -234,3 +234,22 @@ async fn settling_at_the_largest_cost_exhausts_the_key_without_overflowing() {
     assert!(used(&engine) > 3);
     assert_eq!(reserve(&engine, 9, None), None);
 }
+
+#[test]
+fn a_repeated_reservation_waits_for_a_sync_as_the_first_does() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open_with(dir.path(), &policies(Durability::Fsync));
+    for id in [1, 2] {
+        let body = RequestBody::Reserve {
+            check: CheckRequest::named("api", "key", 2),
+            terms: ReservationTerms {
+                ttl_ms: None,
+                id,
+                idempotency_key: Some(7),
+            },
+            if_needed: false,
+        };
+        let (_, barrier) = execute(&engine, &body);
+        assert_eq!(barrier.unwrap().durability, Durability::Fsync, "{id}");
+    }
+}

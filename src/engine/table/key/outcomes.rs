@@ -16,8 +16,7 @@ pub(super) fn decided(
 ) -> StampedVerdict {
     StampedVerdict {
         commit_seq,
-        durability: key.query.policy.durability_for(limits),
-        ..StampedVerdict::new(verdict, limits, key.now)
+        ..StampedVerdict::new(verdict, key.query.policy, limits, key.now)
     }
 }
 

@@ -83,6 +83,6 @@ fn repeat_grant(
     StampedVerdict {
         tag: key.refund_tag(CounterSpec::all_of(effective.limits())),
         commit_seq: key.record_change(index, StateFlags::NEEDS_FULL_COMMIT),
-        ..StampedVerdict::new(verdict, effective.limits(), grant.at)
+        ..StampedVerdict::new(verdict, key.query.policy, effective.limits(), grant.at)
     }
 }
