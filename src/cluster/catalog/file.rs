@@ -142,9 +142,13 @@ impl FileTracker {
         let Ok(file) = self.usable_contents(active).cloned() else {
             return FileAction::None;
         };
-        if self.progress.exact_hash.is_none() {
-            self.progress.exact_hash = Some(self.assumed_exact_hash(&file, active));
+        if self.needs_restating(&file, active) {
+            // Whenever it was loaded, it may replace only the active version.
+            self.pending = Some(self.change_to(&file, LoadReason::Startup, active));
+            return FileAction::Apply;
         }
+        self.progress.exact_hash.get_or_insert(file.exact_hash);
+
         let pending = self.pending.as_ref();
         let pending_hash = pending.map(|pending| pending.policies.exact_hash);
         // While a change is pending, a return to the earlier contents is a change too.
@@ -166,18 +170,18 @@ impl FileTracker {
         }
     }
 
-    /// Stands in for the exact hash that an earlier release has not stored.
+    /// Whether the `active` policies are those of `file`, as a release without exact hashes has
+    /// stored them.
     ///
-    /// That release has spelled out its own defaults in the policies that it took from a file. If
-    /// those are still active, a followed file replaces them, which gives it today's defaults and
-    /// undoes nobody's change. Otherwise the file counts as unchanged.
-    fn assumed_exact_hash(&self, file: &ParsedPolicies, active: &Catalog) -> u64 {
-        let is_from_file = active.head().active.author.file().is_some();
-        if self.is_following && is_from_file && active.policies().hash == file.hash {
-            active.policies().exact_hash
-        } else {
-            file.exact_hash
-        }
+    /// That release has spelled out its own defaults, and left out `secret_keys = false`. Applying the
+    /// file again restores what it says, and undoes nobody's change. So a node does that even if it
+    /// does not follow the file.
+    fn needs_restating(&self, file: &ParsedPolicies, active: &Catalog) -> bool {
+        let stored = active.policies();
+        self.progress.exact_hash.is_none()
+            && active.head().active.author.file().is_some()
+            && stored.hash == file.hash
+            && stored.exact_hash != file.exact_hash
     }
 
     fn change_to(&self, file: &ParsedPolicies, why: LoadReason, active: &Catalog) -> PendingChange {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 use std::{env, fs};
 
 use distributed_rate_limiter::overrides::OverridePatch;
@@ -217,7 +218,7 @@ policy.window.limit = "100/day"
 
 /// Starts the node of `sandbox` with the `ratelimitd` of `release`.
 fn start(release: &Binaries, sandbox: &Sandbox, machine: &Machine) -> Node {
-    let usual = sandbox.command(free_address(Ipv4Addr::LOCALHOST.into()));
+    let usual = sandbox.non_following_command(free_address(Ipv4Addr::LOCALHOST.into()));
     let mut command = Command::new(&release.ratelimitd);
     command.args(usual.get_args());
     machine.attach(&mut command);
@@ -268,6 +269,22 @@ async fn a_single_nodes_data_and_backups_go_up_and_back() {
         let mut node = start(release, &sandbox, &machine);
         let admin = sandbox.client_as_admin(&node).await;
         store_customer(&admin, customers[turn]).await;
+        if turn == 1 {
+            // The old release has stored its own default, although the file names no level.
+            let admin = sandbox.admin(&node).await;
+            let restated = async {
+                while admin
+                    .policy_file()
+                    .await
+                    .unwrap()
+                    .text
+                    .contains("durability")
+                {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+            };
+            tokio::time::timeout(HANG_TIMEOUT, restated).await.unwrap();
+        }
         assert_customers(&admin, &customers[..=turn]).await;
 
         let backup = backups.path().join(customers[turn]);
