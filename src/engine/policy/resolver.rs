@@ -232,13 +232,8 @@ impl Resolver {
     ) -> Result<KeyQuery<'a>, WireError> {
         // Addresses are listed as text, so assume that a hash is in no range. In case it is,
         // `needs_text_to_convert` keeps its counts from being converted.
-        if target.is_by_hash() && !policy.policy.prefixes.is_empty() {
-            let reason = format!(
-                "policy `{}` has file overrides for prefixes, so a key's limits depend on its \
-                 text; name the key by its text",
-                policy.name
-            );
-            return Err(WireError::InvalidArgument { reason });
+        if target.is_by_hash() {
+            policy.require_limits_by_hash()?;
         }
         self.query_ignoring_limits(policy, target)
     }

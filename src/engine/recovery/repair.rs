@@ -113,6 +113,11 @@ impl<'a> Repair<'a> {
         if !rows.is_empty() {
             self.store.put_states(&rows)?;
             self.store.sync()?;
+            tracing::warn!(
+                slots = rows.len(),
+                "windows and token buckets that were not synced are unavailable for up to a \
+                 minute, unless their policy names a durability"
+            );
         }
         Ok(())
     }
@@ -218,8 +223,7 @@ fn full_quarantine_reason(
     tracing::warn!(
         ?after_power_loss,
         "possible power loss (a reboot without a clean shutdown, or a failed sync): grants that \
-         were not synced may be missing; unless other replicas have them or their policy names a \
-         durability, their limits are unavailable for up to a minute"
+         were not synced may be missing"
     );
     (after_power_loss == AfterPowerLoss::Quarantine)
         .then(|| "the machine may have lost power".to_owned())

@@ -6,6 +6,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use ratelimit_algorithm::KeyName;
+use ratelimit_core::policy::Limits;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::{OverrideEntry, OverrideLayer};
 use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, ResponseBody, WireUsage};
@@ -17,7 +19,7 @@ use ratelimit_core::protocol::listing::{
 use ratelimit_core::types::{Slot, StateId, policy_tag};
 
 use crate::error::lost_overrides_hint;
-use crate::policy::registry::{PolicyRegistry, PolicySnapshot};
+use crate::policy::registry::{ActivePolicy, PolicyRegistry, PolicySnapshot};
 use crate::policy::resolver::Resolver;
 use crate::request::key_access::{KeyAccess, NotExecuted};
 use crate::response::CommitBarrier;
@@ -259,14 +261,19 @@ impl<'a> Listing<'a> {
                 else {
                     return Ok(());
                 };
-                let policy = &self.policies.named(&filter.policy)?.policy;
-                let (tier, usage) = reader.usage(key, &name.key, policy)?;
+                let active = self.policies.named(&filter.policy)?;
+                let policy = &active.policy;
+                if name.is_hash() {
+                    active.require_limits_by_hash()?;
+                }
+                let file_limits = self.file_limits(active, name);
+                let (tier, usage) = reader.usage(key, policy, file_limits)?;
                 let limits: Vec<_> = usage.into_iter().map(WireUsage::from).collect();
                 let has_limit_of = |kind| limits.iter().any(|usage| usage.kind == kind);
                 let share = highest_share(filter, &limits);
                 if filter.kind.is_none_or(has_limit_of) && share >= filter.min_share {
                     let layers = key.state.layers();
-                    let block = layers.describe_block(policy, policy.limits_for(&name.key), key.at);
+                    let block = layers.describe_block(policy, file_limits, key.at);
                     let mut key = name.key.clone();
                     self.registry.conceal(&name.policy, &mut key);
                     let entry = WireUsageEntry {
@@ -280,6 +287,14 @@ impl<'a> Listing<'a> {
             }
         }
         Ok(())
+    }
+
+    /// The limits that the policy file has for a key, which may be stored by its hash.
+    fn file_limits<'p>(&self, policy: &'p ActivePolicy, name: &KeyName) -> &'p Limits {
+        match self.registry.hasher().parse(&name.key) {
+            Ok(hash) => policy.limits_for_hash(hash),
+            Err(_) => policy.limits_for(&name.key),
+        }
     }
 
     /// Appends `/128` to an address that was a key of its own under an earlier `ipv6_prefix`. The
@@ -301,8 +316,7 @@ impl<'a> Listing<'a> {
             let by_admin = layers.all(key.at).filter(|value| !value.automatic);
             return by_admin.map(|value| name.entry(value)).collect();
         };
-        let policy = &active.policy;
-        let layers = layers.in_force(policy, policy.limits_for(&name.key), key.at);
+        let layers = layers.in_force(&active.policy, self.file_limits(active, name), key.at);
         layers.all(key.at).map(|value| name.entry(value)).collect()
     }
 }

@@ -155,19 +155,19 @@ impl<'a> SlotReader<'a> {
             .try_for_each(|limits| self.require_unquarantined(limits, policy, &context))
     }
 
-    /// Returns the key's tier, and its usage of the limits that lie beneath any block. `name` is
-    /// the key itself.
+    /// Returns the key's tier, and its usage of the limits that lie beneath any block.
+    /// `file_limits` are those that `policy` has for it.
     pub(crate) fn usage(
         &self,
         key: &KeyCopy,
-        name: &str,
         policy: &Policy,
+        file_limits: &Limits,
     ) -> Result<(Option<String>, Vec<LimitUsage>), KeyUnavailable> {
         let settings = key.state.layers().settings(policy, key.at);
         let (tier, limits) = match (settings.tier, settings.limits) {
             (Some((tier, limits)), _) => (Some(tier.clone()), limits),
             (None, Some(limits)) => (None, limits),
-            (None, None) => (None, policy.limits_for(name)),
+            (None, None) => (None, file_limits),
         };
         if !limits.is_counted() {
             return Ok((tier, Vec::new()));

@@ -37,6 +37,8 @@ pub struct ActivePolicy {
     pub(crate) trial_started_ms: Option<u64>,
     /// Whether the policy, a tier or a file override has a concurrency limit.
     pub(crate) has_concurrency_limit: bool,
+    /// Whether `secret_keys` is on only because an Envoy rule counts credentials.
+    pub(crate) is_secret_by_default: bool,
     /// All inline policies share one set of counters.
     pub(crate) counters: Arc<PolicyCounters>,
     /// A copy of the policy's exact file overrides, in which a key is found faster if they are many.
@@ -60,6 +62,7 @@ impl ActivePolicy {
             policy,
             is_inline,
             has_concurrency_limit,
+            is_secret_by_default: false,
             counters: Arc::default(),
             exact,
             exact_keys,
@@ -75,6 +78,19 @@ impl ActivePolicy {
     pub(crate) fn limits_for_hash(&self, hash: RawKeyHash) -> &Limits {
         let key = self.exact_keys.get(&hash);
         key.map_or(&self.policy.limits, |key| self.limits_for(key))
+    }
+
+    /// Fails if [`Self::limits_for_hash`] may miss a key's file override.
+    pub(crate) fn require_limits_by_hash(&self) -> Result<(), WireError> {
+        if self.policy.prefixes.is_empty() {
+            return Ok(());
+        }
+        let reason = format!(
+            "policy `{}` has file overrides for prefixes, so a key's limits depend on its text; \
+             name the key by its text, or give the keys a tier instead of a prefix",
+            self.name
+        );
+        Err(WireError::InvalidArgument { reason })
     }
 
     /// A faster [`Policy::limits_for`].
@@ -295,8 +311,9 @@ impl PolicyRegistry {
         let mut by_name = BTreeMap::new();
         for (name, policy) in &set.policies {
             let mut active = ActivePolicy::new(name, policy.clone(), false, &self.hasher);
-            if with_credentials.contains(name.as_str()) {
-                active.policy.secret_keys.get_or_insert(true);
+            if policy.secret_keys.is_none() && with_credentials.contains(name.as_str()) {
+                active.policy.secret_keys = Some(true);
+                active.is_secret_by_default = true;
             }
             if let Some(old) = previous.by_name.get(name) {
                 active.counters = Arc::clone(&old.counters);
