@@ -20,8 +20,9 @@ pub struct Quarantine {
     /// that. Overrides do not heal, so this outlasts `until`. Until then, an `unlimited` override
     /// does not exempt its key, because the commit that revoked it may be among the lost ones.
     pub overrides_lost: bool,
-    /// When a slot last lost the grants that were not synced. That [concerns only some
-    /// keys](Self::losses_under), for a minute at most, so it must not prolong the loss above.
+    /// When a slot last lost its unsynced grants. This is kept apart from `since` and `until`, because
+    /// it affects [only some keys](Self::losses_under) for at most a minute, and must not extend the
+    /// quarantine of the others.
     pub power_lost_at: Option<SlotTime>,
 }
 

@@ -118,7 +118,8 @@ impl LimiterOptions {
 #[derive(Debug, Clone)]
 pub struct Limiter {
     engine: Arc<Engine>,
-    /// The active policies. The lock is held while they are replaced.
+    /// A copy of the active policies, against which new ones are searched for orphaned overrides. The
+    /// lock is held from that search to the activation, so that no other change comes between them.
     policies: Arc<Mutex<PolicySet>>,
     maintenance: Arc<Mutex<MaintenanceThread>>,
     denial_hints: Arc<DenialHints>,

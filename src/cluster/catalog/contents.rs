@@ -34,14 +34,16 @@ pub(super) const REPLICA_COUNTS: [u8; 2] = [1, 3];
 pub(super) struct ParsedPolicies {
     pub(super) text: Arc<str>,
     pub(super) set: Arc<PolicySet>,
-    /// See [`stable_hash`].
+    /// The same in every release, so nodes store and compare it. See [`stable_hash`].
     pub(super) hash: u64,
-    /// Of the set's canonical rendering, so comments and formatting do not affect it.
+    /// Also tells `durability = "process"` and `secret_keys = false` from their absence. Comments and
+    /// formatting affect neither hash.
     pub(super) exact_hash: u64,
 }
 
 impl ParsedPolicies {
-    /// `name` is the file name for diagnostics. What only a new file may not have is accepted.
+    /// `name` is the file name for diagnostics. This skips the checks that apply only to new files,
+    /// so that stored policies always load.
     pub(super) fn parse(name: &str, text: &str) -> Result<Self, ConfigError> {
         let set = PolicyFile::parse_stored(name, text)?.value;
         Ok(Self {

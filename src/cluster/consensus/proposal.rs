@@ -448,7 +448,7 @@ impl SlotProposal {
             _ if may_have_lost_grants(&self.base, &self.promises) => Loss::Unsynced,
             PrepareResult::UseLocal { .. } | PrepareResult::Fetch { .. } => Loss::Nothing,
         };
-        if self.loss != Loss::Nothing && !self.avoid_adoption(cx) {
+        if self.loss != Loss::Nothing && !self.fall_back_to_local_install(cx) {
             return Some(ProposalOutcome::Failed);
         }
 
@@ -486,9 +486,10 @@ impl SlotProposal {
         }
     }
 
-    /// After a loss, no other copy has the quarantine, so none can adopt the epoch. This keeps the
-    /// current replica set if necessary. Returns whether a local install is then enough (T6).
-    fn avoid_adoption(&mut self, cx: &RoleContext) -> bool {
+    /// After a loss, only this node's copy will have the quarantine, so no other replica may adopt the
+    /// epoch. This drops a change of replicas that would need one to. Returns `false` if a local
+    /// install is still not enough (T6).
+    fn fall_back_to_local_install(&mut self, cx: &RoleContext) -> bool {
         if !self.is_local_install_enough() && self.base.replicas.contains(cx.me()) {
             self.new_replicas = NewReplicas::Unchanged;
         }

@@ -349,7 +349,7 @@ impl<'a> PolicyParser<'a> {
                 let hint = "move the line under [policy.NAME.override]";
                 self.refuse_if_new(&key.span(), message, hint);
             }
-            if is_bare && self.is_stray_setting(table, &field, &key.span()) {
+            if is_bare && self.report_stray_setting(table, &field, &key.span()) {
                 continue;
             }
             if field.value.is_table() {
@@ -368,7 +368,7 @@ impl<'a> PolicyParser<'a> {
         for (key, mut field) in table.entries() {
             let text = field.key;
             let is_bare = self.reporter.slice(&key.span()) == text;
-            if is_bare && self.is_stray_setting(table, &field, &key.span()) {
+            if is_bare && self.report_stray_setting(table, &field, &key.span()) {
                 continue;
             }
             // Diagnostics are logged, so they must not mention the rate limit key.
@@ -397,10 +397,16 @@ impl<'a> PolicyParser<'a> {
         file_overrides
     }
 
-    /// Reports a setting of a policy that stands in its `tier` or `override` table.
+    /// Reports a policy's setting that was written under its `tier` or `override` header, and returns
+    /// whether it did.
     ///
     /// `shadow = "10/min"` is a tier, because the setting of that name takes no limit.
-    fn is_stray_setting(&self, table: &TomlTable<'a>, field: &TomlField<'a>, span: &Span) -> bool {
+    fn report_stray_setting(
+        &self,
+        table: &TomlTable<'a>,
+        field: &TomlField<'a>,
+        span: &Span,
+    ) -> bool {
         let name = field.key;
         let is_stray = if is_stray_limit(name) {
             self.purpose != Purpose::Stored

@@ -322,8 +322,7 @@ fn tier_warnings(old: &Policy, new: &Policy) -> Vec<String> {
                 consequences(old_limits, limits).map(|note| format!("tier {name}: {note}")),
             ),
             None => warnings.push(format!(
-                "keys in tier {name} fall back to the limits in this file; \
-                 `override export` shows them"
+                "removing tier {name} is refused while an override names it, unless you force it"
             )),
         }
     }
@@ -450,8 +449,8 @@ mod tests {
         assert_eq!(changes(old, new), [
             "Changed a: limit 1/s → 1/s burst 9; timezone UTC → Asia/Tokyo; block_for 1min → none; \
              max_ttl none → 5min; tier free removed: was 2/s; tier pro 9/s → 9/s, 4 concurrent; \
-             warning: keys in tier free fall back to the limits in this file; `override export` \
-             shows them; warning: tier pro: plain checks will fail, because callers must now reserve",
+             warning: removing tier free is refused while an override names it, unless you force \
+             it; warning: tier pro: plain checks will fail, because callers must now reserve",
         ]);
         assert_eq!(changes("", new), [
             "Added a: limit 1/s burst 9; timezone Asia/Tokyo; max_ttl 5min; tier pro: 9/s, 4 concurrent",

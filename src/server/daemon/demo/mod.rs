@@ -51,7 +51,8 @@ enum FaultKind {
 struct Setup {
     description: &'static str,
     replicas: u8,
-    durability: &'static str,
+    /// Lines for the policy.
+    policy_settings: &'static str,
     /// Lines for `node.toml`.
     settings: &'static str,
     window: Duration,
@@ -62,7 +63,7 @@ struct Setup {
 const DEFAULT_SETUP: Setup = Setup {
     description: "three replicas and the default durability",
     replicas: 3,
-    durability: "process",
+    policy_settings: "",
     settings: "",
     window: Duration::from_secs(5),
     window_text: "5s",
@@ -72,7 +73,7 @@ const DEFAULT_SETUP: Setup = Setup {
 const UNSAFE_SETUP: Setup = Setup {
     description: "one replica, no durability and a window of an hour.\nThis run should exceed the limit",
     replicas: 1,
-    durability: "none",
+    policy_settings: r#"durability = "none""#,
     // A checkpoint would save the counts all the same.
     settings: r#"storage.checkpoint_interval = "1hour""#,
     window: Duration::from_secs(3600),
@@ -118,8 +119,8 @@ pub(crate) fn run(arguments: &Demo) -> anyhow::Result<ExitCode> {
 async fn record(setup: &Setup) -> anyhow::Result<History> {
     let limit = format!("{LIMIT}/{}", setup.window_text);
     let policies = format!(
-        "[policy.{POLICY}]\nlimit = \"{limit}\"\ndurability = \"{}\"\n",
-        setup.durability
+        "[policy.{POLICY}]\nlimit = \"{limit}\"\n{}\n",
+        setup.policy_settings
     );
     let options = Dev {
         nodes: 3,
