@@ -643,14 +643,18 @@ async fn file_overrides_apply_to_secret_keys_and_a_listed_hash_can_be_used() {
         let test = Deployment::start(1, &policies).await;
         let check = || test.check_by_envoy("Bearer sk-gold-1");
         assert_eq!([(); 3].map(|()| check()), [200, 200, 429]);
-        let hash = test.listed_key();
-        assert!(KeyHash::matches(&hash), "{hash}");
+        let hash = test.read("/v1/overrides")["overrides"][0]["key"].clone();
+        let hash = hash.as_str().unwrap();
+        assert!(KeyHash::matches(hash), "{hash}");
 
         // A hash does not say whether its key has a prefix.
+        test.ctl("usage api", usage_code);
         test.ctl(&format!("usage api --key-hash {hash}"), usage_code);
         if usage_code == 0 {
             let usage = test.read(&format!("/v1/keys/api?key_hash={hash}"));
             assert_eq!(usage["limits"][0]["limit"], 2);
+            let listed = test.read("/v1/usage?policy=api");
+            assert_eq!(listed["keys"][0]["limits"][0]["limit"], 2);
         }
 
         let export = test.file("export");
