@@ -106,9 +106,11 @@ impl Admitted {
         let Some(mut admission) = self.0.admission.lock().take() else {
             return Ok(());
         };
-        if let Some(reservation) = take_permits(&mut admission) {
-            return Ok(reservation.cancel().await?);
-        }
+        // A key with a concurrency limit is counted by the reservation. Only the others have grants.
+        let cancelled = match take_permits(&mut admission) {
+            Some(reservation) => reservation.cancel().await,
+            None => Ok(()),
+        };
 
         let checks = self.0.targets.iter().zip(&self.0.decision.decisions);
         let refunds = checks
@@ -116,7 +118,7 @@ impl Admitted {
         for result in join_all(refunds).await {
             result?;
         }
-        Ok(())
+        Ok(cancelled?)
     }
 
     pub(super) fn targets(&self) -> &[Target] {
