@@ -106,11 +106,9 @@ impl Admitted {
         let Some(mut admission) = self.0.admission.lock().take() else {
             return Ok(());
         };
-        // A key with a concurrency limit is counted by the reservation. Only the others have grants.
-        let cancelled = match take_permits(&mut admission) {
-            Some(reservation) => reservation.cancel().await,
-            None => Ok(()),
-        };
+        if let Some(reservation) = take_permits(&mut admission) {
+            return Ok(reservation.cancel().await?);
+        }
 
         let checks = self.0.targets.iter().zip(&self.0.decision.decisions);
         let refunds = checks
@@ -118,7 +116,7 @@ impl Admitted {
         for result in join_all(refunds).await {
             result?;
         }
-        Ok(cancelled?)
+        Ok(())
     }
 
     pub(super) fn targets(&self) -> &[Target] {
