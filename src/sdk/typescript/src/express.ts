@@ -20,7 +20,7 @@ import {
   type Rule,
   type Verdict,
 } from "./middleware.js";
-import { applyVerdict, headersOf, onResponseEnd } from "./node-response.js";
+import { applyVerdict, asError, headersOf, onResponseEnd } from "./node-response.js";
 import { forbidCaching } from "./response-headers.js";
 
 export type { Computed, Denial, Limiter, MiddlewareOptions, Rejection, Rule };
@@ -82,7 +82,7 @@ export function rateLimit(
       await verdict?.release?.();
       if (!res.headersSent) forbidCaching(headersOf(res));
       // Express 4 does not handle rejected promises.
-      return next(error);
+      return next(asError(error));
     }
     next();
   };

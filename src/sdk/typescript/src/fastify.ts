@@ -16,7 +16,7 @@ import {
   type Rejection,
   type Rule,
 } from "./middleware.js";
-import { applyVerdict, headersOf, onResponseEnd } from "./node-response.js";
+import { applyVerdict, asError, headersOf, onResponseEnd } from "./node-response.js";
 import { forbidCaching, type ResponseHeaders } from "./response-headers.js";
 
 export type { Computed, Denial, Limiter, MiddlewareOptions, Rejection, Rule };
@@ -60,7 +60,8 @@ export type Hook = (
  *
  * Under a concurrency limit, a request holds its permit until the response has been sent. If the
  * caller hangs up after the response has begun, the permit returns at once. If the caller hangs up
- * before that, the permit returns when the response ends, or else expires within a minute.
+ * before that, the permit returns when the response ends, or else expires within a minute. A WebSocket
+ * holds its permit until it closes.
  *
  * @throws A `TypeError` if a rule or an option is unknown or invalid.
  */
@@ -71,8 +72,11 @@ export function rateLimit(
 ): Hook {
   const evaluate = createEvaluator(limiter, rules, options, (key, request) => key === request.ip);
   const { onRejected } = options;
+  // `reply.callNotFound()` runs the hooks of `preHandler` again.
+  const allowed = new WeakSet<object>();
 
   async function mayProceed(request: FastifyRequest, reply: FastifyReply): Promise<boolean> {
+    if (allowed.has(request.raw)) return true;
     const { socket } = request.raw;
     const isOpen = () => !reply.raw.closed && !socket?.destroyed;
     const verdict = await evaluate(request, isOpen);
@@ -80,7 +84,9 @@ export function rateLimit(
     // A handler that started now would get no event that tells it to stop.
     if (release && !isOpen()) return release().then(() => false);
     if (release) onResponseEnd(reply.raw, release);
+    if (release && isHandshake(request)) socket.once("close", release);
     if (!rejection) {
+      allowed.add(request.raw);
       applyVerdict(headersOfReply(reply), verdict);
       return true;
     }
@@ -95,9 +101,9 @@ export function rateLimit(
 
   // After an async hook, Fastify runs the handler unless the response has been written in full.
   return (request, reply, done) => {
-    const fail = (error: Error) => {
+    const fail = (error: unknown) => {
       if (!reply.raw.headersSent) forbidCaching(headersOfReply(reply));
-      done(error);
+      done(asError(error));
     };
     mayProceed(request, reply).then((isAllowed) => isAllowed && done(), fail);
   };
@@ -109,6 +115,14 @@ export function rateLimit(
  */
 export function admitted(request: FastifyRequest): Admitted | undefined {
   return findAdmitted(request);
+}
+
+/**
+ * Whether Node has handed the connection over, as for a WebSocket, so that the response never ends.
+ * The `Upgrade` header does not say that: any caller could send it, and then free a permit by hanging up.
+ */
+function isHandshake(request: FastifyRequest): boolean {
+  return "upgrade" in request.raw && request.raw.upgrade === true;
 }
 
 /** Sets headers on Node's response, so that a handler that takes it over sends them too. */

@@ -34,3 +34,8 @@ export function onResponseEnd(res: ServerResponse, listener: () => void): void {
     else res.once("prefinish", listener);
   });
 }
+
+/** Both frameworks take a falsy error for success, and would let the request pass uncounted. */
+export function asError(thrown: unknown): Error {
+  return (thrown || new Error("a rate limit rule has failed without an error")) as Error;
+}

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
+import { once } from "node:events";
 import http from "node:http";
 import { after, describe, type TestContext, test } from "node:test";
 import { setImmediate } from "node:timers/promises";
@@ -148,4 +149,50 @@ test("an unknown style of headers is refused", () => {
     () => forHono.rateLimit(client, { policy: "a", key: () => "" }, options),
     /x-ratelimit/,
   );
+});
+
+describe("Fastify's hook", () => {
+  test("counts a request once, although callNotFound runs the hooks again", async (t) => {
+    const id = randomUUID();
+    const app = fastify({ pluginTimeout: 0 });
+    app.addHook("preHandler", forFastify.rateLimit(client, { policy: "five", key: () => id }));
+    await app.get("/", (_, reply) => reply.callNotFound()).ready();
+    assert.equal((await (await serve(t, app.routing))()).status, 404);
+    assert.equal(await used("five", id), 1);
+  });
+
+  test("holds a WebSocket's permit until its socket closes", async (t) => {
+    const id = randomUUID();
+    const app = fastify({ pluginTimeout: 0 });
+    const rule = { policy: "one-at-a-time", key: () => id };
+    app.addHook("onRequest", forFastify.rateLimit(client, rule));
+    app.get("/", (request, reply) => {
+      reply.hijack();
+      request.raw.socket.write("HTTP/1.1 101 OK\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n");
+    });
+    await app.ready();
+    // This is how @fastify/websocket passes a handshake to the router.
+    const server = http.createServer().on("upgrade", (request, socket) => {
+      socket.on("end", () => socket.destroy()).resume();
+      app.routing(request, new http.ServerResponse(request));
+    });
+    const { url } = await listen(t, server);
+
+    const handshake = http.get(url, { headers: { connection: "upgrade", upgrade: "x" } });
+    const [, socket] = await once(handshake, "upgrade");
+    assert.equal(await used("one-at-a-time", id), 1);
+    socket.destroy();
+    await until(async () => (await used("one-at-a-time", id)) === 0);
+  });
+});
+
+test("a rule that fails without an error lets no request pass", async (t) => {
+  const rule = { policy: "five", key: () => Promise.reject() };
+  const forwarded = express().set("env", "test").use(forExpress.rateLimit(client, rule));
+  const hooked = fastify({ pluginTimeout: 0 });
+  hooked.addHook("onRequest", forFastify.rateLimit(client, rule));
+  await hooked.get("/", () => "hello").ready();
+  for (const listener of [forwarded.use((_, res) => res.end()), hooked.routing]) {
+    assert.equal((await (await serve(t, listener))()).status, 500);
+  }
 });
