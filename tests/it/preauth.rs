@@ -48,7 +48,8 @@ const EMPTY_MESSAGE: [u8; 5] = [0; 5];
 
 fn start(http_settings: &str) -> (Sandbox, Node) {
     raise_open_file_limit(2 * CROWD);
-    let sandbox = Sandbox::new("[policy.api]\nlimit = \"100000/hour\"\n");
+    let sandbox =
+        Sandbox::new("[policy.api]\nlimit = \"100000/hour\"\n[[envoy]]\ndomain = \"d\"\n");
     std::fs::write(sandbox.policies().with_file_name("alice"), TOKEN).unwrap();
     sandbox.write_settings(&format!(
         "[resp]\nlisten = '127.0.0.1:0'\n[log]\nformat = 'json'\n\

@@ -102,7 +102,7 @@ async fn each_admin_request_uses_its_own_stream() {
         for _ in 0..10 {
             let (mut send, mut recv) = stream.connection.accept_bi().await.unwrap();
             let request = recv.read_to_end(1 << 20).await.unwrap();
-            let response = match frame::decode(&request[4..]).unwrap() {
+            let response = match frame::decode_extensible(&request[4..]).unwrap() {
                 AdminRequest::Policies => AdminResponse::Policies(summaries.clone()),
                 AdminRequest::NodeStatus => AdminResponse::NodeStatus(Box::new(NodeStatus {
                     checks: 7,
