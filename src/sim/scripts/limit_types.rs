@@ -269,7 +269,7 @@ fn lost_counts(world: &mut World) {
 
 /// A sync saves all earlier grants too, so each policy has a power loss of its own.
 fn power_loss(world: &mut World) {
-    for policy in [QUOTA, SLOW_BUCKET] {
+    for policy in [SLOW_BUCKET, QUOTA] {
         with_client(world, async move |caller| use_up(caller, policy).await);
         for id in world.machines() {
             world.crash(id, Crash::PowerLoss);
@@ -421,6 +421,8 @@ fn stored_override(world: &mut World) {
         caller.set_override(PLAN, KEY, value).await;
     });
     restart_owner(world, Crash::PowerLoss);
+    // The window is quarantined for its length, and for that of a lease.
+    world.run_for(6 * SECOND);
     with_client(world, expect_override);
     with_client(world, async |caller| {
         // Only a key that a checkpoint has saved can be evicted.

@@ -109,7 +109,7 @@ async fn an_owner_with_hanging_syncs_is_replaced() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
 async fn an_owner_with_hanging_syncs_keeps_serving_if_the_others_have_no_quorum() {
-    let policies = "[policy.written]\nlimit = \"1000000/hour\"\n\
+    let policies = "[policy.written]\nlimit = \"1000000/min\"\n\
                     [policy.synced]\nlimit = \"1000000/hour\"\ndurability = \"fsync\"\n";
     let (mut cluster, machine) = with_a_machine(policies).await;
     // The one remaining healthy node cannot take over on its own.

@@ -49,7 +49,7 @@ use crate::support::{
     Cluster, Granted, History, Load, Workload, eventually, fullest_window, violations,
 };
 
-/// Policies with windows both shorter and longer than a test. All have `process` durability.
+/// Policies with windows both shorter and longer than a test. Only the longest is synced.
 const LIMITS: [(&str, &str); 3] = [
     ("short", "20/1s"),
     ("middle", "60/3s"),
