@@ -12,7 +12,7 @@ use crate::recorder::{measurement, violation};
 use crate::time::{SECOND, sleep};
 use crate::world::World;
 
-const POLICIES: &str = "[policy.load]\nlimit = \"1000000/hour\"\n";
+const POLICIES: &str = "[policy.load]\nlimit = \"1000000/min\"\n";
 
 /// A closed loop, and the most that 100 of its checks may take.
 #[derive(Debug, Clone, Copy)]
