@@ -27,10 +27,10 @@ const SHARED: LimitSpec = LimitSpec {
     }],
 };
 
-/// Its buckets, and so its leases, last a second.
+/// Its buckets, and so its leases, last a second. It is not synced, so a power loss takes them.
 const LONG_LEASES: LimitSpec = LimitSpec {
     name: "long-leases",
-    fields: r#"limit = "2000/2min""#,
+    fields: "limit = \"2000/2min\"\ndurability = \"process\"",
     guarantees: &[
         Guarantee::Window {
             limit: 2000,
