@@ -134,7 +134,8 @@ pub(crate) struct Machine {
     suspended_for: Cell<Millis>,
     write_latency: Cell<Millis>,
     /// When the writes so far end. A turn cannot be interrupted, so the monotonic clock jumps to
-    /// this time, and the process then misses its turns until true time has caught up.
+    /// this time, and the process then misses its turns until true time has caught up. What it
+    /// sends in the rest of the turn leaves only then, or a decision would arrive before it is made.
     writing_until: Cell<Millis>,
 }
 
@@ -213,6 +214,15 @@ impl Machine {
     /// Makes each write block the whole process for `latency`.
     pub(crate) fn set_write_latency(&self, latency: Millis) {
         self.write_latency.set(latency);
+    }
+
+    fn block_for_write(&self) {
+        let latency = self.write_latency.get();
+        let ends_at = self.now_after_work() + latency;
+        self.writing_until.set(ends_at);
+        if latency > 0 {
+            self.environment.network.hold_until(self.id, ends_at);
+        }
     }
 
     /// True time, as the process experiences it.
@@ -422,8 +432,7 @@ impl Host for Machine {
             self.disk.borrow_mut().on_access(*access);
             self.cpu.borrow_mut().charge(cpu::DISK_ACCESS_COST);
             if matches!(access, DiskAccess::Write(_)) {
-                let ends_at = self.now_after_work() + self.write_latency.get();
-                self.writing_until.set(ends_at);
+                self.block_for_write();
             }
             self.reach(format!("disk {access:?}"));
         } else if let Some(restored) = event.downcast_ref() {

@@ -69,6 +69,8 @@ struct NetworkState {
     machine_loss: BTreeMap<MachineId, MachineLoss>,
     /// The further loss on directed links.
     link_loss: BTreeMap<(MachineId, MachineId), f64>,
+    /// The earliest time at which a machine's next packet leaves.
+    held_until: BTreeMap<MachineId, Millis>,
     /// By destination, arrival time and order of sending.
     in_flight: BTreeMap<(MachineId, Millis, u64), Packet>,
     packets_sent: u64,
@@ -112,6 +114,11 @@ impl Network {
     pub(crate) fn set_link_loss(&self, one: MachineId, other: MachineId, loss: f64) {
         let links = [((one, other), loss), ((other, one), loss)];
         self.0.lock().link_loss.extend(links);
+    }
+
+    /// Keeps the further packets of `machine` from leaving before `time`.
+    pub(crate) fn hold_until(&self, machine: MachineId, time: Millis) {
+        self.0.lock().held_until.insert(machine, time);
     }
 
     /// Drops all further packets from one machine to another.
@@ -211,8 +218,10 @@ impl NetworkState {
         if self.zones.get(&link.0) != self.zones.get(&link.1) {
             latency += self.zone_latency;
         }
+        let held_until = self.held_until.get(&link.0).copied();
+        let departure = now().max(held_until.unwrap_or(0));
         for _ in 0..copies {
-            let arrival = now() + latency + random_range(0..=quality.jitter);
+            let arrival = departure + latency + random_range(0..=quality.jitter);
             let payload = payload.to_vec();
             self.packets_sent += 1;
             let key = (machine_at(to), arrival, self.packets_sent);
