@@ -40,6 +40,8 @@ pub(super) struct RoleContext {
     synced_peers: BTreeSet<NodeId>,
     removed: BTreeSet<NodeId>,
     unfit: BTreeSet<NodeId>,
+    /// The nodes that are down, stopping or unfit. May include this one.
+    unavailable: BTreeSet<NodeId>,
     slots: SlotTable,
     outbox: Outbox,
     reply_timer: ReplyTimer,
@@ -62,6 +64,7 @@ impl RoleContext {
             synced_peers: BTreeSet::new(),
             removed: BTreeSet::new(),
             unfit: BTreeSet::new(),
+            unavailable: BTreeSet::new(),
             max_counter: slots.max_counter(),
             slots,
             outbox: Outbox::default(),
@@ -212,6 +215,35 @@ impl RoleContext {
 
     pub(super) fn set_unfit(&mut self, nodes: BTreeSet<NodeId>) {
         self.unfit = nodes;
+    }
+
+    pub(super) const fn unavailable(&self) -> &BTreeSet<NodeId> {
+        &self.unavailable
+    }
+
+    pub(super) fn set_unavailable(&mut self, nodes: BTreeSet<NodeId>) {
+        self.unavailable = nodes;
+    }
+
+    /// Whether `node` is neither unavailable nor draining.
+    pub(super) fn is_healthy(&self, node: NodeId) -> bool {
+        !self.unavailable.contains(&node) && !self.slots.is_excluded(node)
+    }
+
+    /// The node that should take the slot over next.
+    ///
+    /// That is its target owner. But an unavailable owner does not wait until that node has become
+    /// a replica: if a healthy one of the present replicas can take over, it does.
+    pub(super) fn next_owner(&self, slot: Slot) -> Option<NodeId> {
+        let targets = self.slots.targets(slot);
+        let target_owner = *targets.as_slice().first()?;
+        let chosen = self.slots.chosen(slot)?;
+        if targets.quorum() == 1 || !self.unavailable.contains(&chosen.owner) {
+            return Some(target_owner);
+        }
+        let mut candidates = targets.as_slice().iter().chain(chosen.replicas.as_slice());
+        let stand_in = candidates.find(|&&it| chosen.replicas.contains(it) && self.is_healthy(it));
+        Some(stand_in.copied().unwrap_or(target_owner))
     }
 
     /// The nodes that an operator has removed from the cluster.

@@ -40,7 +40,8 @@ pub(crate) enum ConsensusEvent {
     TargetsChanged {
         /// The desired replicas of every slot, indexed by slot. The first is the desired owner.
         targets: Vec<Replicas>,
-        /// The nodes that should give up their slots without delay, such as those that are stopping.
+        /// The nodes that should give up their slots without delay: those that are down, stopping or
+        /// unfit.
         unavailable: BTreeSet<NodeId>,
     },
     /// The local disk has become slow, or has been healthy again for a while.

@@ -645,7 +645,8 @@ fn next_to_move(cx: &RoleContext, owner: NodeId, count: usize) -> SlotSet {
     let with_quorum = || as_learner.iter().filter(|&slot| cx.can_reach_quorum(slot));
     let can_reach_targets = |&slot: &Slot| {
         let targets = table.targets(slot);
-        targets.as_slice().iter().all(|&node| cx.is_reachable(node))
+        let mut awaited = targets.as_slice().iter().filter(|&&it| cx.is_healthy(it));
+        awaited.all(|&node| cx.is_reachable(node))
     };
 
     let repairs = with_quorum().filter(|&slot| cx.lost_copies(slot) > 0);

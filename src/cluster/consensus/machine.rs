@@ -454,7 +454,7 @@ impl Consensus {
             return;
         }
         self.rebalancer.on_targets_changed(cx, targets);
-        self.pacer.set_unavailable(unavailable);
+        cx.set_unavailable(unavailable);
         cx.request_replica_scan();
         self.release_learner_data();
     }
@@ -767,8 +767,7 @@ impl Consensus {
     }
 
     fn may_start_moves(&self) -> bool {
-        let now = self.cx.now();
-        self.rebalancer.are_targets_stable(now) && !self.pacer.is_paused(now)
+        self.rebalancer.are_targets_stable(self.cx.now()) && !self.pacer.is_paused(&self.cx)
     }
 
     /// Starts one batch of hand-offs from each owner that no round is taking slots from yet.

@@ -225,14 +225,14 @@ impl OwnerRole {
         due
     }
 
-    /// Whether this node is unfit, and leaves it to the slot's target owner to start a new epoch.
+    /// Whether this node is unfit, and leaves it to the slot's next owner to start a new epoch.
     ///
     /// An unfit node can be many seconds behind with its messages. The hand-off has probably
-    /// succeeded, and a re-election would preempt the new owner. If it has failed, the target owner
+    /// succeeded, and a re-election would preempt the new owner. If it has failed, the next owner
     /// tries again.
     fn yields_to_successor(&self, cx: &RoleContext, slot: Slot) -> bool {
         let state = cx.slots().state(slot);
-        let Some(&successor) = cx.slots().targets(slot).as_slice().first() else {
+        let Some(successor) = cx.next_owner(slot) else {
             return false;
         };
         let is_replica = state

@@ -68,8 +68,6 @@ pub(super) struct MovePacer {
     paused_until: MonoTime,
     /// Since when voluntary moves have been waiting for frozen slots or for the disk.
     held_since: Option<MonoTime>,
-    /// The nodes that should own no slots for now. May include this one.
-    unavailable: BTreeSet<NodeId>,
     is_disk_slow: bool,
     is_cluster_empty: bool,
 }
@@ -82,7 +80,6 @@ impl MovePacer {
             consecutive_failures: 0,
             paused_until: MonoTime::from_ns(0),
             held_since: None,
-            unavailable: BTreeSet::new(),
             is_disk_slow: false,
             is_cluster_empty: false,
         }
@@ -108,10 +105,6 @@ impl MovePacer {
         } else {
             config.initial_batch_slots
         }
-    }
-
-    pub(super) fn set_unavailable(&mut self, nodes: BTreeSet<NodeId>) {
-        self.unavailable = nodes;
     }
 
     pub(super) const fn is_disk_slow(&self) -> bool {
@@ -169,8 +162,8 @@ impl MovePacer {
     }
 
     /// Whether no move at all may start now, so that the caller need not look for any.
-    pub(super) fn is_paused(&self, now: MonoTime) -> bool {
-        now < self.paused_until && self.unavailable.is_empty()
+    pub(super) fn is_paused(&self, cx: &RoleContext) -> bool {
+        cx.now() < self.paused_until && cx.unavailable().is_empty()
     }
 
     /// Chooses the next batch from `moves`, which may be none of them.
@@ -235,8 +228,8 @@ impl MovePacer {
             // This node's own disk is slow, so taking the slot over would not help it. Do not
             // hurry.
             Urgency::Voluntary
-        } else if self.unavailable.contains(&planned.from.owner)
-            || self.releases_stopping_replica(cx, planned)
+        } else if cx.unavailable().contains(&planned.from.owner)
+            || planned.releases_stopping_replica(cx)
         {
             Urgency::Evacuation
         } else if lost_copies > 0 {
@@ -244,13 +237,6 @@ impl MovePacer {
         } else {
             Urgency::Voluntary
         }
-    }
-
-    /// Whether the move drops a replica that leaves the cluster as it stops. Such a node waits for
-    /// the move only until its drain timeout.
-    fn releases_stopping_replica(&self, cx: &RoleContext, planned: &Move) -> bool {
-        let mut stopping = self.unavailable.iter().filter(|&&node| !cx.is_unfit(node));
-        stopping.any(|&node| cx.slots().is_excluded(node) && planned.drops(node))
     }
 }
 
@@ -262,6 +248,14 @@ impl Move {
             NewReplicas::Exactly(new) => new.contains(node) && !self.from.replicas.contains(node),
         };
         node == cx.me() || node == self.from.owner || gains_replica
+    }
+
+    /// Whether the move drops a replica that leaves the cluster as it stops. Such a node waits for
+    /// the move only until its drain timeout.
+    fn releases_stopping_replica(&self, cx: &RoleContext) -> bool {
+        let is_stopping = |&node: &NodeId| cx.is_reachable(node) && !cx.is_unfit(node);
+        let mut stopping = cx.unavailable().iter().copied().filter(is_stopping);
+        stopping.any(|node| cx.slots().is_excluded(node) && self.drops(node))
     }
 
     /// Whether `node` loses its replica by the move.

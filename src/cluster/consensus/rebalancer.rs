@@ -40,11 +40,19 @@ impl Rebalancer {
     pub(super) fn sources(&self, cx: &RoleContext) -> BTreeSet<NodeId> {
         cx.slots()
             .by_owner()
-            .filter(|&(owner, owned)| {
-                cx.is_connected(owner) && !(owned & &self.assigned).is_empty()
-            })
             .map(|(owner, _)| owner)
+            .filter(|&owner| cx.is_connected(owner) && !self.wanted_from(cx, owner).is_empty())
             .collect()
+    }
+
+    /// The slots of `owner` whose [next owner](RoleContext::next_owner) is this node.
+    fn wanted_from(&self, cx: &RoleContext, owner: NodeId) -> SlotSet {
+        let owned = cx.slots().owned_by(owner);
+        if !cx.unavailable().contains(&owner) {
+            return owned & &self.assigned;
+        }
+        let is_next = |&slot: &Slot| cx.next_owner(slot) == Some(cx.me());
+        owned.iter().filter(is_next).collect()
     }
 
     /// The hand-offs from `owner` that are ready to start.
@@ -87,7 +95,7 @@ impl Rebalancer {
         };
 
         // The sets only narrow the search. `follows_owner` also compares the epochs.
-        let wanted = &(table.owned_by(owner) & &self.assigned) & table.should_follow();
+        let wanted = &self.wanted_from(cx, owner) & table.should_follow();
         let candidates = follower.following() | interrupted;
         (&wanted & &candidates)
             .iter()

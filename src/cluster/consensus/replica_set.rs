@@ -3,6 +3,8 @@
 //! Only the owner changes a replica set, and only once all new replicas are in sync as learners, so
 //! that they can adopt the new epoch without a transfer (T6). If another node should own the slot,
 //! it takes over afterwards, by a hand-off.
+//!
+//! A change waits only for healthy nodes. It leaves out any other newcomer until that is in sync.
 
 use std::collections::BTreeMap;
 
@@ -33,6 +35,10 @@ impl ReplicaSetPlanner {
         self.in_sync
             .get(&peer)
             .is_some_and(|slots| slots.contains(slot))
+    }
+
+    fn has_data(&self, cx: &RoleContext, node: NodeId, slot: Slot) -> bool {
+        node == cx.me() || (cx.is_connected(node) && self.is_in_sync(node, slot))
     }
 
     pub(super) fn on_in_sync(
@@ -100,17 +106,21 @@ impl ReplicaSetPlanner {
             return None;
         }
 
-        let next = if targets.contains(me) {
-            targets
-        } else {
-            // Fill the remaining places with targets that already have the data first.
-            let (current, new): (Vec<NodeId>, Vec<NodeId>) = targets
-                .as_slice()
-                .iter()
-                .partition(|&&node| chosen.replicas.contains(node));
-            let ranked = Replicas::from_nodes(&[vec![me, target_owner], current, new].concat());
-            Replicas::from_nodes(&ranked.as_slice()[..target_count])
-        };
+        // The places go to the targets that have the data first, and what is left over goes to the
+        // present replicas that are of most use.
+        let mut wanted = targets.as_slice().to_vec();
+        if !targets.contains(me) {
+            wanted[1..].sort_by_key(|&node| !chosen.replicas.contains(node));
+            wanted.insert(0, me);
+        }
+        wanted.retain(|&node| {
+            chosen.replicas.contains(node) || cx.is_healthy(node) || self.has_data(cx, node, slot)
+        });
+        let mut present = chosen.replicas.as_slice().to_vec();
+        present.sort_by_key(|&node| (!self.has_data(cx, node, slot), !cx.is_reachable(node)));
+
+        let ranked = Replicas::from_nodes(&[wanted, present].concat());
+        let next = Replicas::from_nodes(ranked.as_slice().get(..target_count)?);
         (!same_nodes(&next, &chosen.replicas)).then_some(next)
     }
 
@@ -151,12 +161,12 @@ impl ReplicaSetPlanner {
     }
 
     fn is_ready(&self, cx: &RoleContext, slot: Slot, next: &Replicas) -> bool {
-        let has_data = |&node: &NodeId| {
-            node == cx.me() || (cx.is_connected(node) && self.is_in_sync(node, slot))
-        };
+        let has_data = |node| self.has_data(cx, node, slot);
+        let is_awaited = |&node: &NodeId| cx.is_healthy(node) && !has_data(node);
         let may_hold = |&node: &NodeId| cx.slots().may_hold(node, slot);
         let nodes = next.as_slice();
-        nodes.iter().all(has_data)
+        next.has_quorum(has_data)
+            && !nodes.iter().any(is_awaited)
             && nodes.iter().all(may_hold)
             && self.backoff[slot].until <= cx.now()
     }

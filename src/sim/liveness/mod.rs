@@ -48,7 +48,7 @@ use crate::scenarios::{availability, zones};
 use crate::time::{Millis, SECOND, now};
 use crate::workloads::limit_types::choose;
 use crate::workloads::windows;
-use crate::world::World;
+use crate::world::{World, disconnect, reconnect};
 
 /// How long callers may be disturbed by a node that is dead or cut off, or by an operation. The
 /// random faults may have left the nodes late, and their proposals backing off.
@@ -62,6 +62,10 @@ const SICKNESS_BOUND: Millis = 45 * SECOND;
 const QUIET_PERIOD: Millis = 5 * SECOND;
 
 const DRAIN_TIMEOUT: Millis = 60 * SECOND;
+
+/// The longest network trouble. The nodes take each other for down after about half of it, and a
+/// leave still has enough time afterwards.
+const MAX_SILENCE: Millis = 20 * SECOND;
 
 const EXIT_TIMEOUT: Millis = DRAIN_TIMEOUT + 10 * SECOND;
 
@@ -85,6 +89,8 @@ const PASSING_FAULTS: [Fault; 11] = [
 enum Event {
     /// This many nodes with `leave_on_terminate` get SIGTERM, and stay away.
     Leave(usize),
+    /// An autoscaling group replaces this many machines, perhaps while the network is in trouble.
+    Replace(usize),
     Join,
     Restart,
     SecondFault,
@@ -108,12 +114,8 @@ pub(crate) fn run(nodes: u8, has_zones: bool, first_fault: Option<LastingFault>)
     };
     let mut world = start(nodes, zones);
 
-    // A slow write puts its node's clock ahead of true time until the turn ends, so the invariants
-    // would see grants expire early. Such a run records none, and only the first fault can be one.
     let first_fault = first_fault.unwrap_or_else(|| LastingFault::choose(|_| true));
-    if first_fault != LastingFault::SlowWrites {
-        windows::start(&world);
-    }
+    windows::start(&world);
     // Only a running node can tell a key's slot, and the faults may leave none.
     let probes = Probes::new(&world);
     let hot_slot = world.slot_of(HOT_KEY);
@@ -141,6 +143,7 @@ pub(crate) fn run(nodes: u8, has_zones: bool, first_fault: Option<LastingFault>)
             Event::Leave(1),
             Event::Leave(1),
             Event::Leave(2),
+            Event::Replace(random_range(1..=2)),
             Event::Join,
             Event::Restart,
             Event::SecondFault,
@@ -148,6 +151,12 @@ pub(crate) fn run(nodes: u8, has_zones: bool, first_fault: Option<LastingFault>)
     }
     trial.expect_service();
     trial.expect_recovery();
+}
+
+/// Up to `count` random ones of the `healthy` machines. One remains for the callers.
+fn some_of(healthy: Vec<MachineId>, count: usize) -> Vec<MachineId> {
+    let count = count.min(healthy.len() - 1);
+    healthy.into_iter().choose_multiple(&mut rand::rng(), count)
 }
 
 fn start(nodes: u8, zones: Zones) -> World {
@@ -279,6 +288,12 @@ impl Trial {
         self.world.run_for(STEP);
     }
 
+    fn step_until(&mut self, time: Millis) {
+        while now() < time && !has_violation() {
+            self.step();
+        }
+    }
+
     /// Runs until no intact node is starting or stopping, and those that leave have exited.
     fn finish_operations(&mut self) {
         let deadline = now() + EXIT_TIMEOUT;
@@ -327,29 +342,17 @@ impl Trial {
         count(&format!("event: {event:?}"));
         let servable = self.servable_slots();
         match event {
-            Event::Leave(nodes) => {
-                // One node remains for the callers.
-                let nodes = nodes.min(healthy.len() - 1);
-                for id in healthy.into_iter().choose_multiple(&mut rand::rng(), nodes) {
-                    self.record(format!("node {id} leaves at {} ms", now()));
-                    self.departed.insert(id);
-                    self.world.leave_and_terminate(id);
-                }
-            }
-            Event::Join => {
-                let id = self.world.add_node();
-                self.record(format!("node {id} joins at {} ms", now()));
-            }
+            Event::Leave(nodes) => self.signal(&some_of(healthy, nodes)),
+            Event::Replace(nodes) => self.replace(&some_of(healthy, nodes)),
+            Event::Join => self.join(),
             Event::Restart => {
                 let id = choose(&healthy);
                 self.record(format!("node {id} restarts at {} ms", now()));
                 self.world.terminate(id);
             }
             Event::SecondFault => {
-                let fault = LastingFault::choose(|fault| {
-                    let is_second_sickness = fault.is_sickness() && self.has_sick_node();
-                    !is_second_sickness && fault != LastingFault::SlowWrites
-                });
+                let has_sick_node = self.has_sick_node();
+                let fault = LastingFault::choose(|fault| !(fault.is_sickness() && has_sick_node));
                 return self.add_fault(fault);
             }
         }
@@ -361,6 +364,49 @@ impl Trial {
         {
             let details = format!("{} slots, such as {}", lost.len(), self.describe(slot));
             self.fail("V2: an operation costs no quorum", &details);
+        }
+    }
+
+    fn join(&mut self) {
+        let id = self.world.add_node();
+        self.record(format!("node {id} joins at {} ms", now()));
+    }
+
+    fn signal(&mut self, leaving: &[MachineId]) {
+        for &id in leaving {
+            self.record(format!("node {id} leaves at {} ms", now()));
+            self.departed.insert(id);
+            self.world.leave_and_terminate(id);
+        }
+    }
+
+    /// Does what the manual tells an autoscaling group to do. It starts new machines, signals the
+    /// `old` ones, and destroys each of those with its disk once the node has exited.
+    fn replace(&mut self, old: &[MachineId]) {
+        for _ in old {
+            self.join();
+        }
+        self.finish_operations();
+
+        let machines = self.world.machines();
+        let silence = choose(&[0, random_range(0..=MAX_SILENCE)]);
+        let silence_ends_at = now() + silence;
+        let signal_at = now() + random_range(0..=silence);
+        self.record(format!("no node hears another for {silence} ms"));
+        for &id in &machines {
+            disconnect(&self.world, id, &machines);
+        }
+        self.step_until(signal_at);
+        self.signal(old);
+        self.step_until(silence_ends_at);
+        for &id in &machines {
+            reconnect(&self.world, id, &machines);
+        }
+
+        self.finish_operations();
+        for &id in old {
+            self.world.destroy(id);
+            self.departed.remove(&id);
         }
     }
 

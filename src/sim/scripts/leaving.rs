@@ -84,13 +84,61 @@ pub(super) fn at_start(world: &mut World) {
     world.leave_and_terminate(id);
     world.run_for(500);
     reconnect(world, id, &others);
-    expect_exits(world, &[id]);
+    expect_no_replicas_at_exit(world, id);
+}
 
-    let node = world.node_id(id).expect("the node has run");
-    let mut configs = Slot::all().filter_map(|slot| world.chosen(slot));
-    if let Some(kept) = configs.find(|config| config.replicas.contains(node)) {
-        violation("availability", format!("{node} has exited with {kept:?}"));
+/// A node leaves while another one is dead, and gives up all of its replicas.
+pub(super) fn beside_dead_node(world: &mut World) {
+    world.crash(1, Crash::Kill);
+    world.run_for(random_range(0..10 * SECOND));
+    signal(world, &[2]);
+    expect_no_replicas_at_exit(world, 2);
+    expect_all_served(world);
+}
+
+/// Two nodes get the signal while they hear nobody for 12 s, and their disks go when they exit.
+pub(super) fn in_silence(world: &mut World) {
+    let all = world.machines();
+    let leaving = &all[..2];
+    for &id in leaving {
+        disconnect(world, id, &all);
     }
+    // The second signal comes when its node already takes all of its peers for down.
+    signal(world, &leaving[..1]);
+    world.run_for(10 * SECOND);
+    signal(world, &leaving[1..]);
+    world.run_for(2 * SECOND);
+    for &id in leaving {
+        if !world.is_stopping(id) {
+            violation("leaving", format!("node {id} has exited on silence"));
+        }
+        reconnect(world, id, &all);
+    }
+
+    expect_exits(world, leaving);
+    for &id in leaving {
+        world.destroy(id);
+    }
+    expect_all_served(world);
+}
+
+/// All but three nodes get the signal, and one of the three is too slow to copy anything. The two
+/// healthy ones end up with every slot.
+pub(super) fn beside_sick_node(world: &mut World) {
+    let all = world.machines();
+    let sick = all[0];
+    let leaving = &all[3..];
+    world.machine(sick).set_write_latency(950);
+    let owns_nothing = |world: &World| Slot::all().all(|slot| world.owner(slot) != Some(sick));
+    if !world.run_until(60 * SECOND, owns_nothing) {
+        violation("availability", "the sick node keeps its slots");
+    }
+
+    signal(world, leaving);
+    expect_exits(world, leaving);
+    world.crash(sick, Crash::Kill);
+    world.machine(sick).set_write_latency(0);
+    expect_all_served(world);
 }
 
 fn knows_all_members(world: &World) -> bool {
@@ -114,6 +162,15 @@ fn expect_exits(world: &mut World, nodes: &[MachineId]) {
     let have_exited = |world: &World| nodes.iter().all(|&id| !world.is_stopping(id));
     if !world.run_until(EXIT_TIMEOUT, have_exited) {
         violation("leaving", "a node has not exited");
+    }
+}
+
+fn expect_no_replicas_at_exit(world: &mut World, id: MachineId) {
+    expect_exits(world, &[id]);
+    let node = world.node_id(id).expect("the node has run");
+    let mut configs = Slot::all().filter_map(|slot| world.chosen(slot));
+    if let Some(kept) = configs.find(|config| config.replicas.contains(node)) {
+        violation("availability", format!("{node} has exited with {kept:?}"));
     }
 }
 

@@ -84,6 +84,18 @@ pub(crate) fn restarts_amid_blocked_moves(world: &mut World) {
     }
 }
 
+/// A node restarts while its slots wait to move to a new node that it cannot reach.
+pub(crate) fn restarts_amid_stuck_join(world: &mut World) {
+    let new = world.add_node();
+    disconnect(world, 1, &[new]);
+    world.run_for(5 * SECOND);
+    world.terminate(1);
+    if !world.run_until(3 * SECOND, |world| !world.is_stopping(1)) {
+        violation("availability", "node 1 cannot hand off");
+    }
+    reconnect(world, 1, &[new]);
+}
+
 /// Two of four nodes are told to drain before either has heard of the other.
 pub(crate) fn concurrent_drains(world: &mut World) {
     disconnect(world, 4, &[1, 2, 3]);

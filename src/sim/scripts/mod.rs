@@ -91,8 +91,16 @@ pub(crate) enum Script {
     TooManyLeave,
     /// A node gets SIGTERM, and must leave, before it has reached its peers; use five nodes
     LeavesAtStart,
+    /// Two nodes get SIGTERM, and must leave, while they hear nobody; use five nodes
+    LeavesInSilence,
+    /// A node leaves on SIGTERM while another one is dead; use five nodes
+    LeavesBesideDeadNode,
+    /// Nodes leave on SIGTERM until two healthy ones and a sick one remain; use five nodes
+    LeavesBesideSickNode,
     /// A node joins while one is dead, and the others restart in turn; use five nodes
     RestartsAmidBlockedMoves,
+    /// A node joins, and one that cannot reach it restarts
+    RestartsAmidStuckJoin,
     /// Two nodes that share slots are wiped, and each is removed once; use seven nodes
     WipedPair,
     /// Two nodes are removed while a third is down; use five nodes
@@ -167,7 +175,11 @@ impl Script {
             Self::ReplacedBySignals => leaving::replace_all(&mut world),
             Self::TooManyLeave => leaving::too_many(&mut world),
             Self::LeavesAtStart => leaving::at_start(&mut world),
+            Self::LeavesBesideSickNode => leaving::beside_sick_node(&mut world),
+            Self::LeavesBesideDeadNode => leaving::beside_dead_node(&mut world),
+            Self::LeavesInSilence => leaving::in_silence(&mut world),
             Self::RestartsAmidBlockedMoves => lost_nodes::restarts_amid_blocked_moves(&mut world),
+            Self::RestartsAmidStuckJoin => lost_nodes::restarts_amid_stuck_join(&mut world),
             Self::WipedPair => lost_nodes::wiped_pair(&mut world),
             Self::RemovalWithAbsentNode => lost_nodes::removal_with_absent_node(&mut world),
             Self::ReplacedTwice => lost_nodes::replaced_twice(&mut world),

@@ -120,6 +120,8 @@ async fn a_partitioned_node_is_unavailable_and_not_ready_until_it_is_reconnected
     let keys: Vec<String> = (0..30).map(|n| format!("key-{n}")).collect();
     cluster.isolate(2);
     eventually_async("the node is not ready", || readiness(2) == 503).await;
+    // An autoscaling group would destroy a machine that failed its liveness probe too.
+    assert_eq!(get(node, "/healthz", &[]).status, 200);
     for reply in join_all(keys.iter().map(|key| check(node, "closed", key, 250))).await {
         assert!(is_outage(&reply, "counts-unavailable"), "{reply:?}");
     }

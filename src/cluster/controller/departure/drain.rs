@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ratelimit_core::protocol::admin::HandOffStep;
 use ratelimit_core::protocol::member_status::ReplicaEligibility;
-use ratelimit_core::types::{NodeId, Replicas, Slot};
+use ratelimit_core::types::{Replicas, Slot};
 use ratelimit_engine::{Engine, clock};
 use tokio::sync::oneshot;
 
@@ -30,7 +30,7 @@ impl Drain {
         }
     }
 
-    /// Begins to leave the cluster before a shutdown, unless no other node takes slots.
+    /// Begins to leave the cluster before a shutdown, unless the whole cluster is stopping.
     ///
     /// Unlike `node leave`, this does not refuse if too few nodes or zones would remain. The node is
     /// going to stop anyway, and could only take quorums with it.
@@ -42,7 +42,7 @@ impl Drain {
         if coordinator.is_removed() || !members.status().is_member() {
             return;
         }
-        if !members.expects_active_peer(clock::mono_now()) {
+        if members.are_all_others_stopping(clock::mono_now()) {
             tracing::warn!("this node stays a member, because no other node takes slots");
             return;
         }
@@ -86,17 +86,16 @@ impl Drain {
                 .await;
         }
 
-        // Drained nodes can be stopped together. Their slots would lose their quorum if two of them
-        // exited with replicas that were still to move.
-        let is_giving_up_replicas = status.is_draining() && has_unsettled_slots(coordinator, local);
-        let is_done = owns_nothing && !is_giving_up_replicas;
-
-        // A hand-off needs a working disk here, and a peer that takes slots. A node that will not
-        // return also waits for one that is about to connect.
+        // A node that gives up its replicas may not return, so silence is no reason for it to go.
+        // One that restarts keeps its data, and need not wait for peers that it cannot reach.
         let members = coordinator.members();
-        let has_peer = members.has_active_peer()
-            || (status.is_draining() && members.expects_active_peer(clock::mono_now()));
-        let is_stuck = self.engine.fail_stop().is_tripped() || !has_peer;
+        let is_done = owns_nothing && (!status.is_draining() || is_dispensable(coordinator));
+        let has_nobody_to_wait_for = if status.is_draining() {
+            members.are_all_others_stopping(clock::mono_now())
+        } else {
+            !members.others().any(|peer| members.is_active_peer(peer))
+        };
+        let is_stuck = has_nobody_to_wait_for || self.engine.fail_stop().is_tripped();
         if let Some(reply) = self.shutdown_reply.take_if(|_| is_done || is_stuck) {
             if is_leaving && !has_left {
                 tracing::warn!(
@@ -116,19 +115,24 @@ fn has_incoming_moves(consensus: &Consensus) -> bool {
         .any(|progress| progress.from != progress.to && progress.step != HandOffStep::CatchUp)
 }
 
-/// Whether `node` is a replica of a slot that does not have its target replicas yet.
+/// Whether each slot that this node still holds has reached its target, and has a quorum of
+/// connected nodes that stay.
 ///
 /// The targets include a draining node only while too few others remain. If A and B of four nodes
 /// leave, a slot on {A, B, C} gets the target {A, C, D} or {B, C, D}. Both wait for that, and the
-/// slot keeps its quorum. Just after a start, the targets are wrong: all peers seem to be down.
-fn has_unsettled_slots(coordinator: &Coordinator, node: NodeId) -> bool {
-    if !coordinator.members().is_view_settled(clock::mono_now()) {
-        return holds_slots(coordinator.consensus(), node);
-    }
-    let mut targets = Slot::all().zip(coordinator.placement().targets().iter());
-    targets.any(|(slot, target)| {
-        let chosen = coordinator.consensus().chosen(slot);
-        chosen.is_some_and(|it| it.replicas.contains(node) && !is_within(&it.replicas, target))
+/// slot keeps its quorum. Just after a start, the targets are wrong: some peers seem to be down.
+fn is_dispensable(coordinator: &Coordinator) -> bool {
+    let members = coordinator.members();
+    let is_view_settled = members.is_view_settled(clock::mono_now());
+    let is_safe = |slot: Slot, replicas: Replicas| {
+        let target = coordinator.placement().targets().get(slot.index());
+        is_view_settled
+            && target.is_some_and(|target| is_within(&replicas, target))
+            && replicas.has_quorum(|node| members.is_active_peer(node))
+    };
+    Slot::all().all(|slot| {
+        let replicas = coordinator.consensus().chosen(slot).map(|it| it.replicas);
+        replicas.is_none_or(|it| !it.contains(members.local_node()) || is_safe(slot, it))
     })
 }
 

@@ -184,24 +184,21 @@ impl Members {
                 .is_some_and(|entry| !entry.is_member())
     }
 
-    /// Whether a connected peer is willing to take slots. None is when the whole cluster stops at
-    /// once.
-    pub(in crate::controller) fn has_active_peer(&self) -> bool {
-        self.roster
-            .entries()
-            .any(|entry| entry.status.may_own_slots() && self.is_connected(entry.node))
+    /// Whether `node` is a connected peer that is willing to take slots.
+    pub(in crate::controller) fn is_active_peer(&self, node: NodeId) -> bool {
+        let entry = self.roster.get(node);
+        self.is_connected(node) && entry.is_some_and(|it| it.status.may_own_slots())
     }
 
-    /// Like [`Self::has_active_peer`], but also counts a peer that may be about to connect: one that
-    /// is only suspected, or any member just after a start. The stored roster may say that a member
-    /// is stopping, although it has restarted since.
-    pub(in crate::controller) fn expects_active_peer(&self, now: MonoTime) -> bool {
-        let is_active = |node| {
+    /// Whether all other members have announced that they stop. The stored roster proves nothing,
+    /// because they may have restarted since, so a peer must have brought it up to date.
+    pub(in crate::controller) fn are_all_others_stopping(&self, now: MonoTime) -> bool {
+        let is_up_to_date = self.was_admitted && self.is_view_settled(now);
+        let is_stopping = |node| {
             let entry = self.roster.get(node);
-            entry.is_some_and(|it| it.status.may_own_slots()) && !self.is_down(node)
+            entry.is_some_and(|it| it.status.owner == OwnerEligibility::Stopping)
         };
-        self.others()
-            .any(|node| is_active(node) || !self.is_view_settled(now))
+        self.others().all(|node| is_up_to_date && is_stopping(node))
     }
 
     /// Whether `peer` is in this node's zone. A node without a zone shares it with nobody.
@@ -395,7 +392,7 @@ impl Members {
     }
 
     /// The nodes on the ring that are down.
-    pub(in crate::controller) fn down_nodes(&self) -> BTreeSet<NodeId> {
+    fn down_nodes(&self) -> BTreeSet<NodeId> {
         let nodes = self.roster.ring_members().map(|entry| entry.node);
         nodes.filter(|&node| self.is_down(node)).collect()
     }
@@ -407,15 +404,6 @@ impl Members {
             .filter(|entry| !self.is_down(entry.node))
             .filter_map(|entry| Some((entry.node, entry.status.unfit_reason()?)))
             .collect()
-    }
-
-    /// Whether `node` has announced that it is unfit for being slow.
-    pub(in crate::controller) fn is_slow(&self, node: NodeId) -> bool {
-        let reason = self
-            .roster
-            .get(node)
-            .and_then(|it| it.status.unfit_reason());
-        reason.is_some_and(is_slowness)
     }
 
     /// Starts the downtime clock for nodes that SWIM has never seen, and so will never report as

@@ -1,5 +1,6 @@
-//! Computes each slot's *target* replicas from the roster, the replica count, and the nodes that
-//! are down. Targets are advisory: consensus moves slots towards them.
+//! Computes each slot's *target* replicas. The ring gives the slot a copyset, and the
+//! [ranking](super::ranking) allows for the nodes that are not healthy. Targets are advisory:
+//! consensus moves slots towards them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,55 +11,33 @@ use ratelimit_core::routing::placement;
 use ratelimit_core::routing::placement::{
     MIN_NODES_FOR_REPLICATION, PlacementNode, effective_replicas,
 };
-use ratelimit_core::types::{NodeId, Replicas, Slot};
+use ratelimit_core::types::{NodeId, Replicas, Slot, SlotConfig};
 use ratelimit_engine::clock;
 
 use super::members::Members;
+use super::ranking::{Candidate, Rank, Ranking};
 use crate::consensus::{Consensus, ConsensusEvent};
 use crate::gossip::history::RosterHistory;
 use crate::gossip::roster::RosterEntry;
 
-/// Everything that the targets, and the events for consensus, depend on.
+/// Everything that the copysets depend on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct PlacementInputs {
+struct Ring {
     nodes: Vec<PlacementNode>,
-    /// Those of `nodes` that are draining, but keep their replicas because too few others remain.
-    draining: BTreeSet<NodeId>,
-    /// By slot, the [`ranked_replicas`]. Only determined while any of `nodes` are `draining`, or
-    /// some are `down` and others `handing_off`.
-    current_replicas: Vec<Replicas>,
     /// The ring positions that any of `nodes` have inherited, by node.
     positions: BTreeMap<NodeId, NodeId>,
     desired_replicas: usize,
     /// See [`effective_replicas`]. Only determined while there are too few nodes.
     was_replicated: bool,
-    /// Unreplicated slots whose owners are down, with those owners. No other node can take them.
-    unavailable_slots: Vec<(Slot, NodeId)>,
-    removed: BTreeSet<NodeId>,
-    /// The nodes that may hold no replicas.
-    excluded: BTreeSet<NodeId>,
-    /// The nodes that should give up their slots without delay.
-    unavailable: BTreeSet<NodeId>,
-    /// The nodes that should give up their slots without delay, if a fit replica can take them.
-    unfit: BTreeSet<NodeId>,
-    /// The nodes that are up, but stopping or unfit.
-    handing_off: BTreeSet<NodeId>,
-    down: BTreeSet<NodeId>,
 }
 
-impl PlacementInputs {
+impl Ring {
     fn replica_count(&self) -> usize {
         effective_replicas(self.nodes.len(), self.desired_replicas, self.was_replicated)
     }
 
-    /// The nodes that take slots.
-    fn active_nodes(&self) -> impl Iterator<Item = NodeId> {
-        let ids = self.nodes.iter().map(|node| node.node);
-        ids.filter(|node| !self.draining.contains(node))
-    }
-
-    /// Returns `None` if no node can take slots.
-    fn targets(&self) -> Option<Vec<Replicas>> {
+    /// By slot. Returns `None` if no node can take slots.
+    fn copysets(&self) -> Option<Vec<Replicas>> {
         // Place each node under the id of its position, and then translate back.
         let mut placed = self.nodes.clone();
         let mut holders = BTreeMap::new();
@@ -68,84 +47,55 @@ impl PlacementInputs {
                 node.node = position;
             }
         }
-        let mut targets = placement::targets(&placed, self.replica_count())?;
-        if !holders.is_empty() {
-            let holder = |position| *holders.get(position).unwrap_or(position);
-            let translate = |positions| {
-                let nodes: Vec<NodeId> = Replicas::as_slice(positions).iter().map(holder).collect();
-                Replicas::from_nodes(&nodes)
-            };
-            targets = targets.iter().map(translate).collect();
-        }
-
-        if !self.draining.is_empty() {
-            for (target, &current) in targets.iter_mut().zip(&self.current_replicas) {
-                *target = self.target_while_short(*target, current);
-            }
-        }
-        for &(slot, owner) in &self.unavailable_slots {
-            targets[slot.index()] = Replicas::single(owner);
-        }
-        for target in &mut targets {
-            *target = self.with_fit_owner(*target);
-        }
-        for (target, &current) in targets.iter_mut().zip(&self.current_replicas) {
-            if self.blocks_hand_off(*target, current) {
-                *target = self.fittest_first(current);
-            }
-        }
-        Some(targets)
-    }
-
-    /// Replaces an unfit owner with the first replica that is available and fit, if there is one.
-    fn with_fit_owner(&self, target: Replicas) -> Replicas {
-        let is_unfit = |node: &NodeId| self.unfit.contains(node);
-        if !target.as_slice().first().is_some_and(is_unfit) {
-            return target;
-        }
-        self.fittest_first(target)
-    }
-
-    fn fittest_first(&self, replicas: Replicas) -> Replicas {
-        let is_available = |id| self.nodes.iter().any(|it| it.node == id && !it.unavailable);
-        let mut nodes = replicas.as_slice().to_vec();
-        nodes.sort_by_key(|node| (!is_available(*node), self.unfit.contains(node)));
-        Replicas::from_nodes(&nodes)
-    }
-
-    /// Whether one of the `current` replicas must give up its slots, but could not hand this one to
-    /// the owner in `target`. The slot then has to make do with the replicas that it has.
-    ///
-    /// Suppose that D is down when N joins, and a slot on {A, B, C} gets the target {N, A, D}. That
-    /// move waits for D. If A then falls sick or stops, B must take over, because N has no copy.
-    fn blocks_hand_off(&self, target: Replicas, current: Replicas) -> bool {
-        let target_owner = target.as_slice().first();
-        self.handing_off.iter().any(|&node| current.contains(node))
-            && self.down.iter().any(|&node| target.contains(node))
-            && target_owner.is_some_and(|&owner| !current.contains(owner))
-    }
-
-    /// A slot's target while too few nodes take slots. Each available node gets a replica, and
-    /// some of the `current` replicas stay to fill the other places. So a draining node keeps
-    /// replicas, but is never given one.
-    ///
-    /// For example, if only A and B are available, a slot on {C, D, A} gets {A, B, C}, even if the
-    /// ring proposes {A, B, E}.
-    fn target_while_short(&self, proposed: Replicas, current: Replicas) -> Replicas {
-        let available = self.nodes.iter().filter(|node| !node.unavailable);
-        let mut candidates: Vec<NodeId> = available.map(|node| node.node).collect();
-        candidates.sort_by_key(|node| proposed.as_slice().first() != Some(node));
-        candidates.extend(current.as_slice());
-
-        let distinct = Replicas::from_nodes(&candidates);
-        let count = self.replica_count().min(distinct.as_slice().len());
-        Replicas::from_nodes(&distinct.as_slice()[..count])
+        let holder = |position| *holders.get(position).unwrap_or(position);
+        let translate = |positions| {
+            let nodes: Vec<NodeId> = Replicas::as_slice(positions).iter().map(holder).collect();
+            Replicas::from_nodes(&nodes)
+        };
+        let copysets = placement::targets(&placed, self.replica_count())?;
+        Some(copysets.iter().map(translate).collect())
     }
 
     /// Whether replicas of one slot have to share a zone.
     fn lacks_zones(&self) -> bool {
         let replicas = self.replica_count();
         replicas > 1 && zone_count(self.nodes.iter()) < replicas
+    }
+}
+
+/// Everything that the targets, and the events for consensus, depend on.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+struct PlacementInputs {
+    ring: Ring,
+    ranking: Ranking,
+    /// By slot, the chosen replicas with the owner first. Empty while all nodes are healthy.
+    current: Vec<Replicas>,
+    removed: BTreeSet<NodeId>,
+    /// The nodes that may hold no replicas.
+    excluded: BTreeSet<NodeId>,
+    /// The nodes that should give up their slots without delay.
+    unavailable: BTreeSet<NodeId>,
+    unfit: BTreeSet<NodeId>,
+}
+
+impl PlacementInputs {
+    fn target(&self, slot: Slot, copyset: Replicas) -> Replicas {
+        let Some(&current) = self.current.get(slot.index()) else {
+            return copyset;
+        };
+        if self.ring.replica_count() > 1 {
+            return self.ranking.target(copyset, current);
+        }
+        // No other node has the data of an unreplicated slot.
+        let owner = current.as_slice().first().copied();
+        let absent_owner = owner.filter(|&owner| self.ranking.rank(owner) == Some(Rank::Down));
+        absent_owner.map_or(copyset, Replicas::single)
+    }
+
+    /// The nodes that take slots.
+    fn active_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let ids = self.ring.nodes.iter().map(|node| node.node);
+        ids.filter(|node| !self.excluded.contains(node))
     }
 }
 
@@ -157,6 +107,8 @@ pub(in crate::controller) struct Placement {
     /// How long a node may be down before its replicas are rebuilt elsewhere.
     repair_after: Duration,
     inputs: PlacementInputs,
+    /// By slot. They are kept because they are costly, and change less often than the targets.
+    copysets: Vec<Replicas>,
     /// By slot, with the target owner first. Empty until first computed.
     targets: Arc<Vec<Replicas>>,
 }
@@ -167,6 +119,7 @@ impl Placement {
             desired_replicas,
             repair_after,
             inputs: PlacementInputs::default(),
+            copysets: Vec::new(),
             targets: Arc::default(),
         }
     }
@@ -192,23 +145,19 @@ impl Placement {
     /// The number of replicas per slot: the configured number, or fewer if there are too few nodes
     /// for it.
     pub(in crate::controller) fn replica_count(&self) -> usize {
-        self.inputs.replica_count()
+        self.inputs.ring.replica_count()
     }
 
     /// What [`Self::replica_count`] would be if `node` took no slots.
     pub(in crate::controller) fn replica_count_without(&self, node: NodeId) -> usize {
-        let inputs = &self.inputs;
-        let others = inputs.active_nodes().filter(|&other| other != node);
-        effective_replicas(
-            others.count(),
-            inputs.desired_replicas,
-            inputs.was_replicated,
-        )
+        let ring = &self.inputs.ring;
+        let others = self.inputs.active_nodes().filter(|&other| other != node);
+        effective_replicas(others.count(), ring.desired_replicas, ring.was_replicated)
     }
 
     /// Whether each replica has a zone to itself now, but would not if `node` took no slots.
     pub(in crate::controller) fn needs_zone_of(&self, node: NodeId) -> bool {
-        let nodes = &self.inputs.nodes;
+        let nodes = &self.inputs.ring.nodes;
         let replicas = self.replica_count();
         let remaining = zone_count(nodes.iter().filter(|other| other.node != node));
         replicas > 1 && zone_count(nodes.iter()) >= replicas && remaining < replicas
@@ -225,23 +174,16 @@ impl Placement {
             return None;
         }
 
-        let nodes_changed = inputs.nodes != self.inputs.nodes
-            || inputs.desired_replicas != self.inputs.desired_replicas
-            || inputs.replica_count() != self.replica_count();
-        if nodes_changed {
-            self.log_replica_count(&inputs);
+        if inputs.ring != self.inputs.ring {
+            self.log_replica_count(&inputs.ring);
+            // If no node can take slots, the previous copysets remain.
+            if let Some(copysets) = inputs.ring.copysets() {
+                self.copysets = copysets;
+            }
         }
-        let targets_changed = nodes_changed
-            || inputs.current_replicas != self.inputs.current_replicas
-            || inputs.unfit != self.inputs.unfit
-            || inputs.handing_off != self.inputs.handing_off
-            || inputs.down != self.inputs.down
-            || inputs.positions != self.inputs.positions
-            || inputs.unavailable_slots != self.inputs.unavailable_slots;
-        // If no node can take slots, the previous targets remain.
-        if targets_changed && let Some(targets) = inputs.targets() {
-            self.targets = Arc::new(targets);
-        }
+        let copysets = Slot::all().zip(&self.copysets);
+        let targets = copysets.map(|(slot, &copyset)| inputs.target(slot, copyset));
+        self.targets = Arc::new(targets.collect());
 
         self.inputs = inputs;
         Some(vec![
@@ -257,116 +199,91 @@ impl Placement {
             },
             ConsensusEvent::TargetsChanged {
                 targets: self.targets.to_vec(),
-                unavailable: &self.inputs.unavailable | &self.inputs.unfit,
+                unavailable: self.inputs.unavailable.clone(),
             },
         ])
     }
 
     fn gather_inputs(&self, members: &Members, consensus: &Consensus) -> PlacementInputs {
-        let desired_replicas = usize::from(self.desired_replicas);
-        let history = members.roster().history();
-        let in_a_hurry = nodes_in_a_hurry(members, consensus);
-        // An unfit node that is drained has no deadline.
-        let can_wait = !in_a_hurry.iter().any(|&node| is_stopping(node, members));
-        let (mut nodes, replaced) = self.ring_nodes(members, consensus, can_wait);
-
-        // Only a lower replica count discards copies. So while too few nodes remain, those that are
-        // draining keep their replicas, and failing that, those that should be replaced do.
-        let is_short = |nodes: &[PlacementNode]| nodes.len() < MIN_NODES_FOR_REPLICATION;
-        let was_replicated = desired_replicas > 1
-            && is_short(&nodes)
-            && members.others().next().is_some()
-            && (history.was_replicated() || has_replicated_slots(consensus));
-        let mut draining = BTreeSet::new();
-        if was_replicated {
-            for entry in current_members(members) {
-                if entry.status.is_draining() && holds_slots(consensus, entry.node) {
-                    draining.insert(entry.node);
-                    nodes.push(placement_node(entry, members));
+        let roster = members.roster();
+        let mut ranking = Ranking::default();
+        let mut unavailable = BTreeSet::new();
+        for entry in roster.entries().filter(|entry| entry.is_member()) {
+            let node = entry.node;
+            let takes_replicas =
+                entry.status.may_hold_replicas() && !self.is_replaced(node, members, consensus);
+            if takes_replicas || holds_slots(consensus, node) {
+                let candidate = Candidate {
+                    rank: rank(entry, members),
+                    zone: entry.zone.clone().filter(|zone| !zone.is_empty()),
+                    takes_replicas,
+                };
+                ranking.0.insert(node, candidate);
+                // A node that is only drained can wait for paced moves.
+                if members.is_down(node) || entry.status.owner != OwnerEligibility::Eligible {
+                    unavailable.insert(node);
                 }
             }
         }
-        if is_short(&nodes) {
-            let has_replicas = |node: &PlacementNode| holds_slots(consensus, node.node);
-            nodes.extend(replaced.into_iter().filter(has_replicas));
-        }
-        nodes.sort_by_key(|node| node.node);
 
-        let handing_off = nodes_handing_off(members);
-        let down = members.down_nodes();
-        let may_block_hand_offs = !handing_off.is_empty() && !down.is_empty();
-        let current_replicas = if draining.is_empty() && !may_block_hand_offs {
+        let current = if ranking.0.keys().all(|&node| ranking.is_healthy(node)) {
             Vec::new()
         } else {
-            let ranked = |slot| ranked_replicas(slot, members, consensus);
-            Slot::all().map(ranked).collect()
+            let replicas = |slot| consensus.chosen(slot).map(owner_first).unwrap_or_default();
+            Slot::all().map(replicas).collect()
         };
-        let entries = members.roster().entries();
-        let excluded = entries.filter(|entry| !entry.status.may_hold_replicas());
-        let unavailable = nodes.iter().filter(|node| node.unavailable);
-
-        let mut inputs = PlacementInputs {
-            unavailable: unavailable
-                .map(|node| node.node)
-                .chain(in_a_hurry)
-                .collect(),
-            unfit: members.unfit_nodes().into_keys().collect(),
+        let excluded = roster.entries().filter(|it| !it.status.may_hold_replicas());
+        PlacementInputs {
+            ring: self.ring(&ranking, members, consensus),
+            ranking,
+            current,
+            removed: roster.removed().collect(),
             excluded: excluded.map(|entry| entry.node).collect(),
+            unavailable,
+            unfit: members.unfit_nodes().into_keys().collect(),
+        }
+    }
+
+    /// The ring has the nodes that take replicas. Only a lower replica count discards copies, so
+    /// if those are too few for a replicated cluster, it has all nodes that hold replicas too.
+    fn ring(&self, ranking: &Ranking, members: &Members, consensus: &Consensus) -> Ring {
+        let history = members.roster().history();
+        let mut entries: Vec<_> = current_members(members).collect();
+        entries.retain(|entry| ranking.0.contains_key(&entry.node));
+        entries.sort_by_key(|entry| entry.node);
+
+        let takes_replicas = |entry: &&RosterEntry| ranking.0[&entry.node].takes_replicas;
+        let was_replicated = self.desired_replicas > 1
+            && entries.iter().copied().filter(takes_replicas).count() < MIN_NODES_FOR_REPLICATION
+            && members.others().next().is_some()
+            && (history.was_replicated() || has_replicated_slots(consensus));
+        if !was_replicated {
+            entries.retain(takes_replicas);
+        }
+
+        let nodes: Vec<_> = entries
+            .iter()
+            .map(|it| placement_node(it, members))
+            .collect();
+        Ring {
             positions: inherited_positions(&nodes, history),
             nodes,
-            draining,
-            handing_off,
-            down,
-            current_replicas,
-            desired_replicas,
+            desired_replicas: self.desired_replicas.into(),
             was_replicated,
-            unavailable_slots: Vec::new(),
-            removed: members.roster().removed().collect(),
-        };
-        if inputs.replica_count() == 1 {
-            inputs.unavailable_slots = slots_owned_by(&inputs.down, consensus);
         }
-        inputs
     }
 
-    /// The nodes on the ring: those that keep their place, and those that should be replaced.
-    ///
-    /// A node that is down receives no new slots. With one replica it keeps those that it has,
-    /// since nobody else has their data. With more, it is eventually replaced.
-    ///
-    /// A slot moves only once all of its targets have its data. So unless the moves `can_wait`, a
-    /// node that is down is replaced at once. Suppose that D is dead, and L stops while a slot on
-    /// {A, D, L} waits to become {A, B, D}. That slot would be left without a quorum. D may yet be
-    /// alive, so it remains a member, and gets its place back when it returns. The same goes for a
-    /// slow node, which may never catch up with a busy slot, unless it is needed for a quorum.
-    fn ring_nodes(
-        &self,
-        members: &Members,
-        consensus: &Consensus,
-        can_wait: bool,
-    ) -> (Vec<PlacementNode>, Vec<PlacementNode>) {
-        let now = clock::mono_now();
-        let eligible = || current_members(members).filter(|it| it.status.may_hold_replicas());
-        let running =
-            eligible().filter(|it| it.status.may_own_slots() && !members.is_down(it.node));
-        let can_spare_one = running.count() >= MIN_NODES_FOR_REPLICATION;
-
-        let is_replaced = |node| {
-            let is_overdue = |down_for| {
-                should_replace(down_for, self.repair_after, || holds_slots(consensus, node))
-            };
-            let holds_up_moves = members.is_down(node) || (members.is_slow(node) && can_spare_one);
-            self.desired_replicas > 1
-                && (members.has_successor(node)
-                    || (holds_up_moves && !can_wait)
-                    || members.down_for(node, now).is_some_and(is_overdue))
-        };
-        eligible()
-            .map(|entry| placement_node(entry, members))
-            .partition(|node| !is_replaced(node.node))
+    /// Whether the cluster has stopped waiting for a node that is down. With one replica it never
+    /// does, since nobody else has the node's data.
+    fn is_replaced(&self, node: NodeId, members: &Members, consensus: &Consensus) -> bool {
+        let is_overdue =
+            |down_for| should_replace(down_for, self.repair_after, || holds_slots(consensus, node));
+        let down_for = members.down_for(node, clock::mono_now());
+        self.desired_replicas > 1
+            && (members.has_successor(node) || down_for.is_some_and(is_overdue))
     }
 
-    fn log_replica_count(&self, new: &PlacementInputs) {
+    fn log_replica_count(&self, new: &Ring) {
         // The whole cluster is stopping.
         if new.nodes.iter().all(|node| node.unavailable) {
             return;
@@ -392,7 +309,7 @@ impl Placement {
             tracing::info!(replicas, "replica count changed");
         }
 
-        if new.lacks_zones() && !self.inputs.lacks_zones() {
+        if new.lacks_zones() && !self.inputs.ring.lacks_zones() {
             tracing::warn!(
                 replicas,
                 zones = zone_count(new.nodes.iter()),
@@ -428,50 +345,20 @@ fn placement_node(entry: &RosterEntry, members: &Members) -> PlacementNode {
     }
 }
 
-/// The draining nodes that cannot wait for paced moves, because they are stopping or unfit.
-fn nodes_in_a_hurry(members: &Members, consensus: &Consensus) -> Vec<NodeId> {
-    let is_in_a_hurry = |entry: &&RosterEntry| {
-        entry.status.is_draining()
-            && entry.status.owner != OwnerEligibility::Eligible
-            && !members.is_down(entry.node)
-            && holds_slots(consensus, entry.node)
-    };
-    let in_a_hurry = members.roster().entries().filter(is_in_a_hurry);
-    in_a_hurry.map(|entry| entry.node).collect()
+fn rank(entry: &RosterEntry, members: &Members) -> Rank {
+    if members.is_down(entry.node) {
+        return Rank::Down;
+    }
+    match entry.status.owner {
+        _ if !entry.status.may_hold_replicas() => Rank::Leaving,
+        OwnerEligibility::Eligible => Rank::Healthy,
+        OwnerEligibility::Unfit(_) => Rank::Sick,
+        OwnerEligibility::Stopping | OwnerEligibility::Unknown => Rank::Stopping,
+    }
 }
 
-fn is_stopping(node: NodeId, members: &Members) -> bool {
-    let entry = members.roster().get(node);
-    entry.is_some_and(|entry| entry.status.owner == OwnerEligibility::Stopping)
-}
-
-/// The nodes on the ring that are up, but should own no slots.
-fn nodes_handing_off(members: &Members) -> BTreeSet<NodeId> {
-    let on_ring = members.roster().ring_members();
-    on_ring
-        .filter(|entry| entry.status.owner != OwnerEligibility::Eligible)
-        .map(|entry| entry.node)
-        .filter(|&node| !members.is_down(node))
-        .collect()
-}
-
-/// The slot's chosen replicas, with those first that are best kept: the owner, and then the others
-/// that are up and not slow.
-fn ranked_replicas(slot: Slot, members: &Members, consensus: &Consensus) -> Replicas {
-    let Some(chosen) = consensus.chosen(slot) else {
-        return Replicas::default();
-    };
-    let mut nodes = chosen.replicas.as_slice().to_vec();
-    nodes.sort_by_key(|&node| {
-        let is_follower = node != chosen.owner;
-        (
-            members.is_down(node),
-            members.is_slow(node),
-            is_follower,
-            node,
-        )
-    });
-    Replicas::from_nodes(&nodes)
+fn owner_first(config: SlotConfig) -> Replicas {
+    Replicas::from_nodes(&[&[config.owner], config.replicas.as_slice()].concat())
 }
 
 /// The inherited positions that `nodes` can use. If a replaced node has returned at another
@@ -510,16 +397,6 @@ pub(in crate::controller) fn has_replicated_slots(consensus: &Consensus) -> bool
         .any(|config| config.replicas.quorum() > 1)
 }
 
-fn slots_owned_by(nodes: &BTreeSet<NodeId>, consensus: &Consensus) -> Vec<(Slot, NodeId)> {
-    if nodes.is_empty() {
-        return Vec::new();
-    }
-    Slot::all()
-        .filter_map(|slot| Some((slot, consensus.chosen(slot)?.owner)))
-        .filter(|(_, owner)| nodes.contains(owner))
-        .collect()
-}
-
 /// Whether to stop waiting for a node that is down.
 ///
 /// A node without slots is not waited for. That way a freshly restarted node, which has yet to
@@ -550,9 +427,9 @@ mod tests {
             (["", "", "", ""], 3, false),
         ] {
             let mut placement = Placement::new(replicas, REPAIR_AFTER);
-            placement.inputs.desired_replicas = replicas.into();
+            placement.inputs.ring.desired_replicas = replicas.into();
             for (zone, id) in zones.into_iter().zip(1..) {
-                placement.inputs.nodes.push(PlacementNode {
+                placement.inputs.ring.nodes.push(PlacementNode {
                     node: NodeId(id),
                     weight: 1,
                     zone: zone.to_owned(),
@@ -561,59 +438,6 @@ mod tests {
             }
             let is_needed = placement.needs_zone_of(NodeId(1));
             assert_eq!(is_needed, is_first_needed, "{zones:?}, {replicas} replicas");
-        }
-    }
-
-    #[test]
-    fn a_draining_node_keeps_replicas_while_nodes_are_short_but_gets_no_new_one() {
-        let set = |ids: [u128; 3]| Replicas::from_nodes(&ids.map(NodeId));
-        let node = |id| PlacementNode {
-            node: NodeId(id),
-            weight: 1,
-            zone: String::new(),
-            unavailable: id > 2,
-        };
-        let inputs = PlacementInputs {
-            nodes: (1..=5).map(node).collect(),
-            draining: (3..=5).map(NodeId).collect(),
-            current_replicas: vec![set([4, 3, 1]); Slot::count()],
-            desired_replicas: 3,
-            was_replicated: true,
-            ..PlacementInputs::default()
-        };
-        for target in inputs.targets().unwrap() {
-            assert!(
-                [set([1, 2, 4]), set([2, 1, 4])].contains(&target),
-                "{target:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn an_unfit_node_owns_slots_only_if_no_fit_one_is_available() {
-        for (unfit, down, replicas, expected) in [
-            (vec![1], vec![], 3, vec![2, 3]),
-            (vec![1], vec![2], 3, vec![3]),
-            (vec![1, 3], vec![2], 3, vec![1, 3]),
-            (vec![1, 2, 3], vec![], 3, vec![1, 2, 3]),
-            (vec![1], vec![], 1, vec![1, 2, 3]),
-        ] {
-            let node = |id| PlacementNode {
-                node: NodeId(id),
-                weight: 1,
-                zone: String::new(),
-                unavailable: down.contains(&id),
-            };
-            let inputs = PlacementInputs {
-                nodes: (1..=3).map(node).collect(),
-                unfit: unfit.iter().copied().map(NodeId).collect(),
-                desired_replicas: replicas,
-                ..PlacementInputs::default()
-            };
-            let targets = inputs.targets().unwrap();
-            assert!(targets.iter().all(|it| it.as_slice().len() == replicas));
-            let owners: BTreeSet<_> = targets.iter().map(|it| it.as_slice()[0].0).collect();
-            assert_eq!(Vec::from_iter(owners), expected, "{unfit:?}, {down:?}");
         }
     }
 
