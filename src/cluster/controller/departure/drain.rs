@@ -90,7 +90,7 @@ impl Drain {
         // One that restarts keeps its data, and need not wait for peers that it cannot reach.
         let members = coordinator.members();
         let is_done = owns_nothing && (!status.is_draining() || is_dispensable(coordinator));
-        let has_nobody_to_wait_for = if status.is_draining() {
+        let has_nobody_to_wait_for = if status.is_draining() && !coordinator.is_removed() {
             members.are_all_others_stopping(clock::mono_now())
         } else {
             !members.others().any(|peer| members.is_active_peer(peer))

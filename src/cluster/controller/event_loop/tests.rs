@@ -265,14 +265,15 @@ async fn a_node_that_starts_after_a_failure_replaces_the_failed_node_when_its_pe
         }
 
         // A node without slots would be replaced at once.
-        let slot = Slot::new(9).unwrap();
         let chosen = SlotConfig {
             version: 1,
             epoch: epoch_of(OTHER),
             owner: OTHER,
             replicas: Replicas::from_nodes(&[OTHER, NodeId(4), FAILED]),
         };
-        let records = vec![SlotRecord { slot, chosen }];
+        let records = Slot::all()
+            .map(|slot| SlotRecord { slot, chosen })
+            .collect();
         coordinator
             .step_consensus(ConsensusEvent::Connected { peer: OTHER })
             .await;

@@ -1,19 +1,19 @@
 //! The rule that chooses a slot's replicas while some nodes are not healthy.
 //!
-//! A slot that is on its copyset stays there, unless one of those nodes is leaving. Any other slot
-//! goes to its best nodes, by [`Rank`] and then by the order of its copyset. In both cases, the best
-//! of its nodes owns it.
+//! A slot's target is its best nodes: by [`Rank`], then in distinct zones, and then in the order of
+//! its copyset. A node that is expected to recover counts as healthy for the replicas that it has,
+//! unless the slot also has a leaver. It owns a slot only if the target has no better node.
 //!
-//! Suppose that A, B and N are healthy, L is leaving, and D is down:
+//! Suppose that A, B and N are healthy, L is leaving, and D has just gone down:
 //!
 //! | replicas | copyset | target | reason |
 //! |---|---|---|---|
 //! | D A B | D A B | A B D | A restart or a short outage copies nothing. |
 //! | A B L | A B D | A B N | The leave does not wait for D. |
-//! | A D L | A D B | A B N | A slot that has to move anyway gets healthy replicas. |
+//! | A D L | A D B | A B N | The slot's quorum does not rest on one newcomer once L is gone. |
 //!
-//! It follows that no move replaces a node by a worse one, and that the moves of a slot do not
-//! change its target.
+//! It follows that no move lowers the number of healthy replicas, and that a slot which has reached
+//! its target stays there.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,7 @@ pub(super) struct Candidate {
     pub(super) rank: Rank,
     /// A node without a zone counts as a zone of its own.
     pub(super) zone: Option<String>,
-    /// If not, it can only keep those that it has.
+    /// False if it is leaving or has been replaced. It can then only keep those that it has.
     pub(super) takes_replicas: bool,
 }
 
@@ -57,52 +57,80 @@ impl Ranking {
 
     /// The target, with its owner first, of a slot whose replicas are `current`.
     pub(super) fn target(&self, copyset: Replicas, current: Replicas) -> Replicas {
-        let mut nodes = copyset.as_slice().to_vec();
-        let is_in_place = |&node: &NodeId| {
-            current.contains(node) && self.rank(node).is_some_and(|rank| rank != Rank::Leaving)
+        let slot = SlotNodes {
+            copyset,
+            current,
+            has_leaver: current
+                .as_slice()
+                .iter()
+                .any(|&it| self.rank(it) == Some(Rank::Leaving)),
         };
-        if nodes.iter().all(is_in_place) || nodes.iter().all(|&node| self.is_healthy(node)) {
-            nodes.sort_by_key(|&node| self.rank(node));
-            return Replicas::from_nodes(&nodes);
-        }
+        let is_as_good_as_healthy = |node| {
+            let candidate = self.0.get(node);
+            candidate.is_some_and(|it| slot.rank_as_replica(*node, it) == Rank::Healthy)
+        };
 
-        let mut best = Vec::new();
-        while best.len() < nodes.len()
-            && let Some(next) = self.best_beside(&best, copyset, current)
-        {
-            best.push(next);
+        let mut best = copyset.as_slice().to_vec();
+        if !best.iter().all(is_as_good_as_healthy) {
+            best.clear();
+            for _ in copyset.as_slice() {
+                best.extend(self.best_beside(&best, &slot));
+            }
         }
+        best.sort_by_key(|&node| (self.rank(node), slot.place(node), slot.distance(node)));
         Replicas::from_nodes(&best)
     }
 
     /// The best node that is not among those `chosen` so far.
-    fn best_beside(
-        &self,
-        chosen: &[NodeId],
-        copyset: Replicas,
-        current: Replicas,
-    ) -> Option<NodeId> {
+    fn best_beside(&self, chosen: &[NodeId], slot: &SlotNodes) -> Option<NodeId> {
         let preference = |node: NodeId, candidate: &Candidate| {
-            let is_new = !current.contains(node);
+            let is_new = !slot.current.contains(node);
             let shares_zone =
                 |other| candidate.zone.is_some() && self.0[other].zone == candidate.zone;
-            let place = copyset.as_slice().iter().position(|&it| it == node);
             (
-                candidate.rank,
+                slot.rank_as_replica(node, candidate),
                 // Copying to a node that is not healthy may never end.
                 is_new && candidate.rank != Rank::Healthy,
                 chosen.iter().any(shares_zone),
-                place.unwrap_or(usize::MAX),
+                slot.place(node),
                 is_new,
-                // Each owner starts from its own id, so that they choose different stand-ins.
-                node.0.wrapping_sub(copyset.as_slice()[0].0),
+                candidate.rank,
+                slot.distance(node),
             )
         };
         let candidates = self.0.iter().filter(|&(&node, candidate)| {
-            !chosen.contains(&node) && (candidate.takes_replicas || current.contains(node))
+            !chosen.contains(&node) && (candidate.takes_replicas || slot.current.contains(node))
         });
         let best = candidates.min_by_key(|&(&node, candidate)| preference(node, candidate));
         best.map(|(&node, _)| node)
+    }
+}
+
+/// Where a slot is, and where the ring wants it.
+struct SlotNodes {
+    copyset: Replicas,
+    current: Replicas,
+    has_leaver: bool,
+}
+
+impl SlotNodes {
+    fn rank_as_replica(&self, node: NodeId, candidate: &Candidate) -> Rank {
+        if candidate.takes_replicas && self.current.contains(node) && !self.has_leaver {
+            Rank::Healthy
+        } else {
+            candidate.rank
+        }
+    }
+
+    /// The node's place in the copyset. All stand-ins come last.
+    fn place(&self, node: NodeId) -> usize {
+        let mut nodes = self.copyset.as_slice().iter();
+        nodes.position(|&it| it == node).unwrap_or(usize::MAX)
+    }
+
+    /// Orders the stand-ins. Each copyset starts from another id, so that they share the work.
+    fn distance(&self, node: NodeId) -> u128 {
+        node.0.wrapping_sub(self.copyset.as_slice()[0].0)
     }
 }
 
@@ -139,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_stays_on_its_copyset_or_goes_to_its_best_nodes() {
+    fn a_slot_goes_to_its_best_nodes() {
         #[rustfmt::skip]
         let cases = [
             ("a healthy copyset", "ABCNL", "", "ABL", "NCA", "NCA"),
@@ -148,6 +176,8 @@ mod tests {
             ("a leave does not wait for a dead node", "ABNLD", "", "ABL", "ABD", "ABN"),
             ("a leave replaces a dead node", "ABNLD", "", "ADL", "ADB", "ABN"),
             ("a join gives a sick node nothing", "ABCNS", "", "ABC", "NSC", "NCA"),
+            ("a join leaves a sick node its zone", "ABSN", "1232", "ABS", "SAN", "ANS"),
+            ("a stand-in keeps its replica when it is down", "ABNSD", "", "ABD", "ABS", "ABD"),
             ("a sick node relieves a leaver", "ABSL", "", "ABL", "SAB", "ABS"),
             ("a leaver keeps what nobody can take", "ABLMD", "", "AMD", "LDB", "BAM"),
             ("a dead node gets nothing", "ABDE", "", "ABE", "ADB", "ABE"),
@@ -167,22 +197,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_move_lowers_no_rank_and_keeps_the_target(
+        fn a_move_keeps_the_healthy_copies_and_reaches_a_fixed_point(
             (members, current, copyset) in select(&["ABCNSLMDE", "ABSLMD", "ALMDE"])
                 .prop_flat_map(|members| (Just(members), three_of(members), three_of(members))),
             zones in "|[123]{9}",
         ) {
             let ranking = ranking(members, &zones);
             let target = ranking.target(copyset, current);
-            let ranks = |replicas: Replicas| {
-                let mut ranks: Vec<_> = replicas.as_slice().iter().map(|&it| ranking.rank(it)).collect();
-                ranks.sort();
-                ranks
+            let healthy = |replicas: Replicas| {
+                replicas.as_slice().iter().filter(|&&it| ranking.is_healthy(it)).count()
             };
             prop_assert_eq!(target.as_slice().len(), 3);
-            for (after, before) in ranks(target).into_iter().zip(ranks(current)) {
-                prop_assert!(after <= before);
-            }
+            prop_assert!(healthy(target) >= healthy(current));
             prop_assert_eq!(ranking.target(copyset, target), target);
         }
     }
