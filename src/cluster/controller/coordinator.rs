@@ -199,6 +199,9 @@ impl Coordinator {
         unresponsive.retain(|&peer| self.is_unresponsive(peer));
         self.handle.forwarder.set_unresponsive(unresponsive);
 
+        let is_newcomer = !self.has_fetched_catalog();
+        self.driver.network_mut().set_newcomer(is_newcomer);
+
         self.members.record_down_nodes(clock::mono_now());
         self.update_placement().await;
     }

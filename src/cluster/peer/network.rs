@@ -59,6 +59,8 @@ pub(crate) struct PeerNetwork {
     datagrams_rx: mpsc::Receiver<Datagram>,
     datagrams_tx: mpsc::Sender<Datagram>,
     connectivity: watch::Sender<Connectivity>,
+    /// See [`Self::set_newcomer`].
+    is_newcomer: bool,
     discovery: JoinSet<()>,
 }
 
@@ -102,6 +104,7 @@ impl PeerNetwork {
             datagrams_rx,
             datagrams_tx,
             connectivity: watch::Sender::new(Connectivity::Isolated),
+            is_newcomer: false,
             discovery: JoinSet::new(),
         })
     }
@@ -173,6 +176,14 @@ impl PeerNetwork {
             }
         }
         self.update_connectivity();
+    }
+
+    /// Says whether this node has yet to hear from an established member. Until then it counts as
+    /// isolated, or two new nodes that had found only each other would never look any further.
+    pub(crate) fn set_newcomer(&mut self, is_newcomer: bool) {
+        if std::mem::replace(&mut self.is_newcomer, is_newcomer) != is_newcomer {
+            self.update_connectivity();
+        }
     }
 
     /// Sets the seeds to probe while peers are missing. Names are resolved again on every attempt.
@@ -381,7 +392,7 @@ impl PeerNetwork {
     fn update_connectivity(&self) {
         let is_missing =
             |peer: &PeerState| peer.roster_address.is_some() && peer.connection.is_none();
-        let connectivity = if self.connected().next().is_none() {
+        let connectivity = if self.is_newcomer || self.connected().next().is_none() {
             Connectivity::Isolated
         } else if self.peers.values().any(is_missing) {
             Connectivity::Partial

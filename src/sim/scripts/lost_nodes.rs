@@ -96,6 +96,22 @@ pub(crate) fn restarts_amid_stuck_join(world: &mut World) {
     reconnect(world, 1, &[new]);
 }
 
+/// Two new nodes lose contact with the cluster as soon as it has admitted them, and find each other.
+pub(crate) fn stranded_newcomers(world: &mut World) {
+    let members = world.machines();
+    let mut newcomers = Vec::new();
+    for _ in 0..2 {
+        let id = world.add_node();
+        world.run_until(10 * SECOND, |world| world.node(id).is_some());
+        disconnect(world, id, &members);
+        newcomers.push(id);
+    }
+    world.run_for(25 * SECOND);
+    for id in newcomers {
+        reconnect(world, id, &members);
+    }
+}
+
 /// Two of four nodes are told to drain before either has heard of the other.
 pub(crate) fn concurrent_drains(world: &mut World) {
     disconnect(world, 4, &[1, 2, 3]);

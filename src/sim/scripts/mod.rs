@@ -101,6 +101,8 @@ pub(crate) enum Script {
     RestartsAmidBlockedMoves,
     /// A node joins, and one that cannot reach it restarts
     RestartsAmidStuckJoin,
+    /// Two nodes are admitted, and then reach only each other for a while
+    StrandedNewcomers,
     /// Two nodes that share slots are wiped, and each is removed once; use seven nodes
     WipedPair,
     /// Two nodes are removed while a third is down; use five nodes
@@ -180,6 +182,7 @@ impl Script {
             Self::LeavesInSilence => leaving::in_silence(&mut world),
             Self::RestartsAmidBlockedMoves => lost_nodes::restarts_amid_blocked_moves(&mut world),
             Self::RestartsAmidStuckJoin => lost_nodes::restarts_amid_stuck_join(&mut world),
+            Self::StrandedNewcomers => lost_nodes::stranded_newcomers(&mut world),
             Self::WipedPair => lost_nodes::wiped_pair(&mut world),
             Self::RemovalWithAbsentNode => lost_nodes::removal_with_absent_node(&mut world),
             Self::ReplacedTwice => lost_nodes::replaced_twice(&mut world),

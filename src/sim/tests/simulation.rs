@@ -360,6 +360,7 @@ mod lost_nodes {
         leaves_beside_sick_node: "--script leaves-beside-sick-node --nodes 5",
         leaves_beside_dead_node: "--script leaves-beside-dead-node --nodes 5",
         restarts_amid_stuck_join: "--script restarts-amid-stuck-join",
+        stranded_newcomers: "--script stranded-newcomers",
         restarts_amid_blocked_moves: "--script restarts-amid-blocked-moves --nodes 5",
         wiped_pair: "--script wiped-pair --nodes 7",
         removal_with_absent_node: "--script removal-with-absent-node --nodes 5",
