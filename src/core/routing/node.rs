@@ -10,6 +10,6 @@ pub struct PlacementNode {
     pub weight: u32,
     /// Its failure domain. A node with an empty zone counts as a zone of its own.
     pub zone: String,
-    /// It is stopping or down, but may return. It keeps its replicas but should own no slots.
+    /// It is stopping or down, but may return. It is given no unreplicated slots.
     pub unavailable: bool,
 }

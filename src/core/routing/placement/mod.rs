@@ -39,16 +39,16 @@ pub fn targets(members: &[PlacementNode], replicas: usize) -> Option<Vec<Replica
 
     let weight = |member: &&PlacementNode| (member.node, member.weight);
     let mut owners = ring::owners(members.iter().map(weight))?;
+    if replicas > 1 && members.len() >= replicas {
+        return Some(replicate(&members, &owners));
+    }
+
+    // The only replica is the owner, so an unavailable node gets nothing. Other slots stay put.
     let unavailable: BTreeSet<NodeId> = members
         .iter()
         .filter(|member| member.unavailable)
         .map(|member| member.node)
         .collect();
-    if replicas > 1 && members.len() >= replicas {
-        return Some(replicate(&members, &owners, &unavailable));
-    }
-
-    // The only replica is the owner, so an unavailable node gets nothing. Other slots stay put.
     if !unavailable.is_empty() {
         members.retain(|member| !member.unavailable);
         let substitutes = ring::owners(members.iter().map(weight))?;
@@ -61,19 +61,10 @@ pub fn targets(members: &[PlacementNode], replicas: usize) -> Option<Vec<Replica
     Some(owners.into_iter().map(Replicas::single).collect())
 }
 
-/// Puts each slot on a copyset of its owner, or on both of two members, with the available nodes
-/// first.
-fn replicate(
-    members: &[&PlacementNode],
-    owners: &[NodeId],
-    unavailable: &BTreeSet<NodeId>,
-) -> Vec<Replicas> {
+/// Puts each slot on a copyset of its owner, or on both of two members.
+fn replicate(members: &[&PlacementNode], owners: &[NodeId]) -> Vec<Replicas> {
     if let [one, other] = members {
-        let pair = |&owner: &NodeId| {
-            let mut replicas = [one.node, other.node];
-            replicas.sort_by_key(|node| (unavailable.contains(node), *node != owner));
-            Replicas::from_nodes(&replicas)
-        };
+        let pair = |&owner: &NodeId| Replicas::from_nodes(&[owner, one.node, other.node]);
         return owners.iter().map(pair).collect();
     }
 
@@ -88,7 +79,6 @@ fn replicate(
         if (slot / ROUNDS) % 2 == 1 {
             replicas.swap(1, 2);
         }
-        replicas.sort_by_key(|node| unavailable.contains(node));
         targets.push(Replicas::from_nodes(&replicas));
     }
     targets

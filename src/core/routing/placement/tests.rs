@@ -221,22 +221,11 @@ fn equal_nodes_hold_even_shares_and_have_about_four_neighbours_at_any_size() {
 }
 
 #[test]
-fn an_unavailable_node_keeps_its_replicas_and_four_partners_take_its_slots() {
-    let mut members = members(0, 12, THREE_ZONES);
-    let before = targets(&members, 3).unwrap();
-    members[1].unavailable = true;
-    let after = targets(&members, 3).unwrap();
-
-    let mut successors = BTreeSet::new();
-    for (before, after) in before.iter().zip(&after) {
-        assert_eq!(nodes_in([before]), nodes_in([after]));
-        if owner(before) == members[1].node {
-            assert_eq!(owner(after), before.as_slice()[1]);
-            successors.insert(owner(after));
-        } else {
-            assert_eq!(owner(after), owner(before));
-        }
-    }
+fn four_partners_are_next_in_line_for_the_slots_of_a_node() {
+    let members = members(0, 12, THREE_ZONES);
+    let targets = targets(&members, 3).unwrap();
+    let owned = owned_by(&targets, members[1].node);
+    let successors: BTreeSet<_> = owned.map(|replicas| replicas.as_slice()[1]).collect();
     assert_eq!(successors.len(), 4);
 }
 
@@ -291,16 +280,11 @@ fn two_nodes_replicate_only_in_a_cluster_that_was_replicated() {
 }
 
 #[test]
-fn two_replicas_are_on_both_nodes_and_an_unavailable_one_owns_nothing() {
-    let mut pair = members(1, 2, NO_ZONES);
+fn two_replicas_are_on_both_nodes() {
+    let pair = members(1, 2, NO_ZONES);
     let owners = targets(&pair, 1).unwrap();
     for (replicas, owner) in targets(&pair, 2).unwrap().iter().zip(owners) {
         assert_eq!(replicas.as_slice().len(), 2);
         assert_eq!(replicas.as_slice()[..1], *owner.as_slice());
-    }
-
-    pair[0].unavailable = true;
-    for replicas in targets(&pair, 2).unwrap() {
-        assert_eq!(replicas.as_slice(), [pair[1].node, pair[0].node]);
     }
 }
