@@ -14,6 +14,12 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 const PEER_IDLE_TIMEOUT_MS: u32 = 5_000;
 const PEER_KEEP_ALIVE: Duration = Duration::from_secs(1);
 
+const _: () = assert!(
+    3 * KEEP_ALIVE.as_millis() <= IDLE_TIMEOUT_MS as u128
+        && 3 * PEER_KEEP_ALIVE.as_millis() <= PEER_IDLE_TIMEOUT_MS as u128,
+    "G15: a lost keep-alive ends no connection"
+);
+
 /// The flow-control window between nodes: two seconds of a hand-off at 4 MiB/s, so that a round
 /// trip of 50 ms does not slow it down.
 const PEER_WINDOW_BYTES: u32 = 8 * 1024 * 1024;

@@ -20,6 +20,15 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Sleep, sleep};
 
+use super::config::MAX_PEER_PAYLOAD_BYTES;
+
+/// The most that one send can carry over IPv4, even if the kernel splits it into packets. quinn drops
+/// a larger one without an error, and so loses all of its packets.
+const MAX_SEND_BYTES: usize = 65_507;
+
+/// The packets of the largest size that fit into one send.
+const MAX_SEGMENTS: usize = MAX_SEND_BYTES / MAX_PEER_PAYLOAD_BYTES as usize;
+
 /// How long a connection waits when the send buffer is full. At 1 Gbit/s, even a small buffer of
 /// 400 kB takes three times as long to drain.
 const SEND_PAUSE: Duration = Duration::from_millis(1);
@@ -96,7 +105,7 @@ impl AsyncUdpSocket for EndpointSocket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.state.max_gso_segments()
+        self.state.max_gso_segments().min(MAX_SEGMENTS)
     }
 
     fn max_receive_segments(&self) -> usize {
@@ -164,6 +173,23 @@ mod tests {
             }
             assert_eq!(received, burst);
         }
+    }
+
+    #[tokio::test]
+    async fn the_kernel_accepts_the_largest_batch_of_the_largest_packets() {
+        let socket = EndpointSocket::new(bind()).unwrap();
+        let receiver = bind();
+        let packet_bytes = usize::from(MAX_PEER_PAYLOAD_BYTES);
+        let transmit = Transmit {
+            destination: receiver.local_addr().unwrap(),
+            ecn: None,
+            contents: &vec![0; socket.max_transmit_segments() * packet_bytes],
+            segment_size: Some(packet_bytes),
+            src_ip: None,
+        };
+        // Unlike `send`, this reports every error.
+        let sent = socket.state.try_send(socket.io.get_ref().into(), &transmit);
+        sent.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
