@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use distributed_rate_limiter::{Check, Client, Error, WireError};
+use futures_util::future::join_all;
 
 use crate::support::http::{Connection, get};
 use crate::support::{
@@ -254,6 +255,36 @@ async fn slow_writes_are_not_taken_for_overload() {
             assert_eq!(reply.status, 200, "{reply:?}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn slow_writes_do_not_keep_new_connections_out() {
+    const CHECKS: u64 = 600;
+    let sandbox = Sandbox::new(POLICIES).with_workers(1);
+    let machine = Machine::new();
+    let mut command = sandbox.command(free_address(Ipv4Addr::LOCALHOST.into()));
+    command.args(["--http", "127.0.0.1:0"]);
+    machine.attach(&mut command);
+    let node = Node::start(command);
+    let line = node.log().wait_for("serving HTTP").unwrap();
+    let http: SocketAddr = field(&line, "address").parse().unwrap();
+    machine.slow_down();
+
+    // 200 checks a second, each on a new connection.
+    let check = async |number: u64| {
+        tokio::time::sleep(Duration::from_millis(5 * number)).await;
+        let path = format!("/v1/check/api?key={number}&timeout_ms=60000");
+        let reply = Connection::open(http).await.get(&path).await.unwrap();
+        assert_eq!(reply.status, 200, "{reply:?}");
+    };
+    join_all((0..CHECKS).map(check)).await;
+
+    // To keep up, a write must store the checks that have arrived during the previous one.
+    let metrics = get(http, "/metrics", &[]).body;
+    let mut lines = metrics.lines();
+    let writes = lines.find_map(|line| line.strip_prefix("ratelimit_commits_total "));
+    let writes: u64 = writes.unwrap().parse().unwrap();
+    assert!(writes <= CHECKS / 16, "{writes} writes");
 }
 
 #[test]

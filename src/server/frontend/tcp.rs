@@ -10,6 +10,7 @@ use http::Extensions;
 use ratelimit_cluster::audit::Protocol;
 use ratelimit_core::runtime::spawn_low_priority;
 use ratelimit_core::telemetry::LogThrottle;
+use ratelimit_engine::storage::time_in_writes;
 use ratelimit_transport::endpoint::configure_tcp;
 use ratelimit_transport::tls::web::WebTls;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
@@ -32,7 +33,13 @@ pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 ///
 /// A new connection costs as much as several checks, and a proxy opens one whenever all of its others
 /// are busy. If accepting came first, a short delay would cause ever more of them.
-const ACCEPTS_PER_TURN: usize = 8;
+const ACCEPTS_PER_TURN: u128 = 8;
+
+/// A turn accepts one more connection for each such time for which writes have blocked the worker.
+///
+/// Writes are not load: one stores all checks of a turn, and takes just as long if there are fewer.
+/// With writes of 150 ms, [`ACCEPTS_PER_TURN`] alone would let in only 53 connections a second.
+const WRITE_TIME_PER_ACCEPT: Duration = Duration::from_micros(200);
 
 /// A protocol served over TCP.
 pub(crate) trait TcpFrontend: Send + Sync + 'static {
@@ -93,11 +100,14 @@ pub(crate) async fn serve<F: TcpFrontend>(
     let mut rejection_log = LogThrottle::default();
     let mut shutting_down = pin!(shutdown.triggered());
 
-    let mut accepts = 0;
+    let mut accepts_left = ACCEPTS_PER_TURN;
     loop {
-        if accepts >= ACCEPTS_PER_TURN {
-            accepts = 0;
+        if accepts_left == 0 {
+            let earlier_writes = time_in_writes();
             yield_now().await;
+            let blocked = time_in_writes().saturating_sub(earlier_writes);
+            accepts_left =
+                ACCEPTS_PER_TURN + blocked.as_micros() / WRITE_TIME_PER_ACCEPT.as_micros();
         }
         let accepted = tokio::select! {
             biased;
@@ -108,7 +118,7 @@ pub(crate) async fn serve<F: TcpFrontend>(
             }
             accepted = listener.accept() => accepted,
         };
-        accepts += 1;
+        accepts_left -= 1;
         let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
