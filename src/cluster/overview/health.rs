@@ -20,7 +20,7 @@ use super::report::{NodeReport, has_departed};
 use super::slowness::{explains_its_links, explains_lag, measured_causes};
 use super::snapshot::{ClusterSnapshot, NodeSummary};
 use super::upgrade::upgrade_notice;
-use super::warnings::{different_clusters, policy_mismatches};
+use super::warnings::{different_clusters, policy_mismatches, unreached_newcomer};
 
 /// Further warnings are only counted.
 const MAX_WARNINGS: usize = 20;
@@ -644,6 +644,16 @@ fn cluster_warnings(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
         faults.push(Fault::new(
             format!("{one} and {other} are in different clusters, which count separately"),
             NextStep::CheckEndpoints,
+        ));
+    }
+    if let Some(node) = unreached_newcomer(cluster) {
+        let name = cluster.name(node);
+        faults.push(Fault::new(
+            format!(
+                "{name} is joining, but the other nodes have not reached it at its advertised \
+                 address, or its certificate is not for that host"
+            ),
+            NextStep::CheckNetwork,
         ));
     }
     let statuses = cluster.statuses();
@@ -1279,6 +1289,18 @@ mod tests {
         (ring.node, ring.nodes[0].node) = (node_id(2), node_id(2));
         let health = health(replies, |_| {});
         assert!(health.summary.contains("different clusters"), "{health:?}");
+    }
+
+    #[test]
+    fn a_newcomer_that_nobody_reaches_is_not_taken_for_another_cluster() {
+        let mut replies = [unreplicated(1, 3), unreplicated(1, 3)].concat();
+        replies[1].node = DisplayNodeId(node_id(2));
+        let ring = ring_mut(&mut replies[1]);
+        (ring.node, ring.nodes[0].node) = (node_id(2), node_id(2));
+        ring.runs.clear();
+        let health = format!("{:?}", health(replies, |_| {}));
+        assert!(health.contains("have not reached it"), "{health}");
+        assert!(!health.contains("different clusters"), "{health}");
     }
 
     #[test]

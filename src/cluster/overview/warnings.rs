@@ -174,15 +174,36 @@ fn knows(report: &NodeReport, node: DisplayNodeId) -> bool {
     find_member(&report.ring, node).is_some()
 }
 
-/// Returns two responding nodes that do not know each other.
+/// Whether the node knows an owner of any slot. One that has created a cluster always does.
+fn knows_owners(report: &NodeReport) -> bool {
+    let ring = &report.ring;
+    ring.runs.iter().any(|&run| ring.owner_of(run).is_some())
+}
+
+fn are_strangers(one: &NodeReport, other: &NodeReport) -> bool {
+    !knows(one, other.node()) && !knows(other, one.node())
+}
+
+/// Returns two responding nodes that have a cluster each, and do not know each other.
 pub(super) fn different_clusters(
     cluster: &ClusterSnapshot<'_>,
 ) -> Option<(DisplayNodeId, DisplayNodeId)> {
-    let (first, rest) = cluster.reports.split_first()?;
-    let other = rest
-        .iter()
-        .find(|other| !knows(first, other.node()) && !knows(other, first.node()))?;
+    let mut members = cluster.reports.iter().filter(|it| knows_owners(it));
+    let first = members.next()?;
+    let other = members.find(|other| are_strangers(first, other))?;
     Some((first.node(), other.node()))
+}
+
+/// Returns a node that a seed has admitted, but that the cluster has never heard from since.
+pub(super) fn unreached_newcomer(cluster: &ClusterSnapshot<'_>) -> Option<DisplayNodeId> {
+    let reports = &cluster.reports;
+    let mut newcomers = reports.iter().filter(|it| !knows_owners(it));
+    let is_stranger_to_a_member = |newcomer: &NodeReport| {
+        let mut members = reports.iter().filter(|it| knows_owners(it));
+        members.any(|member| are_strangers(newcomer, member))
+    };
+    let unreached = newcomers.find(|it| is_stranger_to_a_member(it))?;
+    Some(unreached.node())
 }
 
 fn unknown_members(cluster: &ClusterSnapshot<'_>) -> Vec<String> {

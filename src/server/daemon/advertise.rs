@@ -4,24 +4,31 @@ use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
 
 use ratelimit_config::NodeConfig;
 
-/// Sets `cluster.advertise` if the node has seeds and listens on a wildcard address.
-pub(crate) fn infer(config: &mut NodeConfig) -> anyhow::Result<()> {
-    if config.cluster.join.is_empty() || config.advertised_address().is_some() {
+/// Sets `cluster.advertise` if the node has seeds, and other nodes cannot use its `listen` address:
+/// that is a wildcard, or an address whose host is not `certified` by the node's certificate.
+pub(crate) fn infer(
+    config: &mut NodeConfig,
+    certified: impl Fn(&NodeConfig, &str) -> bool,
+) -> anyhow::Result<()> {
+    let listen = config.listen;
+    let is_wildcard = listen.ip().is_unspecified();
+    if config.cluster.join.is_empty()
+        || config.cluster.advertise.is_some()
+        || (!is_wildcard && certified(config, &listen.ip().to_string()))
+    {
         return Ok(());
     }
-    let listen = config.listen;
-    let own: Vec<_> = config
-        .cluster
-        .join
-        .iter()
-        .filter(|seed| is_local(seed, listen.port()))
-        .collect();
+    let seeds = config.cluster.join.iter();
+    let own: Vec<_> = seeds.filter(|seed| is_own(seed, listen)).collect();
     let [own] = own[..] else {
-        anyhow::bail!(
+        // The node then warns that its certificate is not for the address that it advertises.
+        anyhow::ensure!(
+            !is_wildcard,
             "cannot tell how other nodes reach this one: it listens on the wildcard {listen}, and \
              {} of the join addresses belong to this machine; pass --advertise HOST:PORT",
             own.len()
         );
+        return Ok(());
     };
     tracing::info!(address = %own, "advertising this node's address in the join list");
     config.cluster.advertise = Some(own.clone());
@@ -48,12 +55,18 @@ pub(crate) fn check_ip_version(config: &NodeConfig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether `seed` resolves only to addresses of this machine, with this port.
-fn is_local(seed: &str, port: u16) -> bool {
-    let addresses: Vec<SocketAddr> = seed.to_socket_addrs().into_iter().flatten().collect();
+/// Whether `seed` leads only to a node that listens on `listen`.
+fn is_own(seed: &str, listen: SocketAddr) -> bool {
+    let mut addresses: Vec<SocketAddr> = seed.to_socket_addrs().into_iter().flatten().collect();
+    if !listen.ip().is_unspecified() {
+        // A machine's name may also have an address of the other IP version.
+        addresses.retain(|to| to.is_ipv4() == listen.is_ipv4());
+        return !addresses.is_empty() && addresses.iter().all(|&to| to == listen);
+    }
     // The kernel lets a socket bind only to one of the machine's own addresses.
-    let is_own = |to: &SocketAddr| to.port() == port && UdpSocket::bind((to.ip(), 0)).is_ok();
-    !addresses.is_empty() && addresses.iter().all(is_own)
+    let is_local =
+        |to: &SocketAddr| to.port() == listen.port() && UdpSocket::bind((to.ip(), 0)).is_ok();
+    !addresses.is_empty() && addresses.iter().all(is_local)
 }
 
 #[cfg(test)]
@@ -64,8 +77,23 @@ mod tests {
         let mut config = NodeConfig::default();
         config.listen = "0.0.0.0:7400".parse().unwrap();
         config.cluster.join = seeds.iter().map(|&seed| seed.to_owned()).collect();
-        infer(&mut config).map_err(|error| error.to_string())?;
+        infer(&mut config, |_, _| true).map_err(|error| error.to_string())?;
         Ok(config.cluster.advertise)
+    }
+
+    #[test]
+    fn a_node_whose_certificate_is_not_for_its_listen_address_advertises_its_name() {
+        for (seed, is_certified, expected) in [
+            ("localhost:7400", false, "localhost:7400"),
+            ("localhost:7400", true, "127.0.0.1:7400"),
+            ("localhost:7401", false, "127.0.0.1:7400"),
+        ] {
+            let mut config = NodeConfig::default();
+            config.listen = "127.0.0.1:7400".parse().unwrap();
+            config.cluster.join = vec!["127.0.0.2:7400".to_owned(), seed.to_owned()];
+            infer(&mut config, |_, _| is_certified).unwrap();
+            assert_eq!(config.advertised_address().unwrap(), expected);
+        }
     }
 
     #[test]

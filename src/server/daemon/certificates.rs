@@ -14,7 +14,7 @@ use ratelimit_engine::recovery::verify::is_initialized;
 use ratelimit_engine::storage::data_dir::PARTIAL_FILE_PREFIX;
 use ratelimit_transport::atomic_file::IfExists;
 use ratelimit_transport::certs::{CertificateAuthority, keep_copy};
-use ratelimit_transport::tls::{Credentials, load_allow_expired};
+use ratelimit_transport::tls::{Credentials, is_valid_for, load_allow_expired};
 
 use crate::cli::data_dir_owner;
 
@@ -122,6 +122,11 @@ pub(crate) fn load_or_generate(config: &NodeConfig) -> anyhow::Result<Credential
         loaded => loaded,
     };
     loaded.with_context(|| format!("cannot use the certificates in {dir_name}"))
+}
+
+/// Whether the node's certificate is for `host`. [`load_or_generate`] reports one that is unusable.
+pub(crate) fn covers(config: &NodeConfig, host: &str) -> bool {
+    load_allow_expired(config.certs_dir(), Role::Node).is_ok_and(|it| is_valid_for(&it, host))
 }
 
 /// A file in a directory that we may not enter is not missing. Reading it reports the real cause.

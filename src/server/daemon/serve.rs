@@ -152,7 +152,7 @@ fn prepare(mut config: NodeConfig) -> anyhow::Result<Prepared> {
     let needs = Need::of_node(&config);
     // Certificates may be generated in the directory before its store is opened.
     check_magic_number(&config.data_dir)?;
-    advertise::infer(&mut config)?;
+    advertise::infer(&mut config, certificates::covers)?;
     advertise::check_ip_version(&config)?;
     let mut watcher = PolicyFileWatcher::start(PolicyFile::of_node(&config));
     let policies = match watcher.load() {
