@@ -1,8 +1,12 @@
 //! Keys that do not fit in memory are evicted and read back without losing counts.
 
-use distributed_rate_limiter::{Check, Client};
+use std::net::Ipv4Addr;
 
-use crate::support::{HANG_TIMEOUT, Sandbox};
+use distributed_rate_limiter::{Check, Client};
+use serde_json::json;
+
+use crate::support::http::send;
+use crate::support::{HANG_TIMEOUT, Node, Sandbox, field, free_address};
 
 const POLICIES: &str = "[policy.api]\nlimit = \"1/hour\"\n";
 
@@ -51,4 +55,32 @@ async fn evicted_keys_keep_their_counts() {
     operator.reset("api", &keys[0]).await.unwrap();
     assert!(client.check("api", &keys[0]).await.unwrap().allowed);
     assert!(!client.check("api", &keys[0]).await.unwrap().allowed);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn concurrent_reads_into_a_tiny_table_are_all_decided() {
+    let sandbox = Sandbox::new(POLICIES);
+    sandbox.write_settings("[table]\nmax_keys = 16\n");
+    let mut command = sandbox.command(free_address(Ipv4Addr::LOCALHOST.into()));
+    command.args(["--http", "127.0.0.1:0"]);
+    let node = Node::start(command);
+    let line = node.log().wait_for("serving HTTP").unwrap();
+    let http = field(&line, "address").parse().unwrap();
+    let client = sandbox.client(&node).timeout(HANG_TIMEOUT).connect();
+    let client = client.await.unwrap();
+    let keys: Vec<String> = (0..1000).map(|n| format!("user-{n}")).collect();
+    assert_eq!(count_allowed(&client, &keys).await, keys.len());
+
+    // Unlike the client, HTTP does not retry.
+    let checks = keys
+        .iter()
+        .map(|key| json!({"checks": [{"policy": "api", "key": key}]}));
+    let batch = json!({"requests": checks.collect::<Vec<_>>()}).to_string();
+    for _ in 0..5 {
+        let headers = ["content-type: application/json"];
+        let reply = send(http, "POST /v1/batch?timeout_ms=60000", &headers, &batch);
+        for result in reply.json()["results"].as_array().unwrap() {
+            assert_eq!(result["allowed"], false, "{result}");
+        }
+    }
 }

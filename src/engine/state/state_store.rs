@@ -233,7 +233,7 @@ impl StateStore {
         }
     }
 
-    /// Loads an evicted state into the table, or only frees capacity for it if the table is full.
+    /// Loads an evicted state into the table, and frees capacity for it if the table is full.
     /// In an embedded limiter, a corrupt row quarantines its key. Blocks.
     ///
     /// Returns the `absent_at` for the retried query: `Some(generation)` if the store has no usable
@@ -246,12 +246,17 @@ impl StateStore {
     ) -> Result<Option<u64>, StateUnavailable> {
         let corruption = match self.row(id) {
             Ok(row) => {
-                match load::reload_evicted(&self.table, id, row.as_deref(), generation, now) {
-                    Ok(ReloadOutcome::Retry) => return Ok(None),
+                let row = row.as_deref();
+                let reload =
+                    |if_full| load::reload_evicted(&self.table, id, row, generation, now, if_full);
+                let mut outcome = reload(load::IfFull::Refuse);
+                if matches!(outcome, Ok(ReloadOutcome::TableFull)) {
+                    self.try_free_capacity_for(id)?;
+                    outcome = reload(load::IfFull::Overshoot);
+                }
+                match outcome {
+                    Ok(ReloadOutcome::Retry | ReloadOutcome::TableFull) => return Ok(None),
                     Ok(ReloadOutcome::Absent) => return Ok(Some(generation)),
-                    Ok(ReloadOutcome::TableFull) => {
-                        return self.try_free_capacity_for(id).map(|()| None);
-                    }
                     Err(error) => error.to_string(),
                 }
             }

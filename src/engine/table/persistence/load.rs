@@ -124,6 +124,14 @@ pub(crate) fn load_at_startup(
     Ok(())
 }
 
+/// What [`reload_evicted`] does if it finds no state to evict.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfFull {
+    Refuse,
+    /// For a caller that has just made room, which other threads may have taken since.
+    Overshoot,
+}
+
 /// Loads an evicted state after [`crate::table::KeyUnavailable::NotLoaded`]. `row` is `None` if the
 /// store has none.
 ///
@@ -135,6 +143,7 @@ pub(crate) fn reload_evicted(
     row: Option<&[u8]>,
     generation: u64,
     node_now: SlotTime,
+    if_full: IfFull,
 ) -> Result<ReloadOutcome, TableLoadError> {
     let stripes = table.stripes();
     // Returns the slot's time if the row is still needed and cannot be stale.
@@ -159,7 +168,9 @@ pub(crate) fn reload_evicted(
         return Ok(ReloadOutcome::Absent);
     };
 
-    if !table.evictor().ensure_capacity(&mut stripe, id) {
+    let evictor = table.evictor();
+    let may_overshoot = if_full == IfFull::Overshoot && !evictor.would_overshoot(1);
+    if !evictor.ensure_capacity(&mut stripe, id) && !may_overshoot {
         return Ok(ReloadOutcome::TableFull);
     }
     state.insert_into(&mut stripe);

@@ -499,8 +499,15 @@ impl TestNode {
                 Err(NoVerdict::Unavailable(KeyUnavailable::Full)) => true,
                 Err(NoVerdict::Unavailable(KeyUnavailable::NotLoaded { generation })) => {
                     let row = self.disk.rows.get(&id).map(Vec::as_slice);
-                    let reloaded =
-                        load::reload_evicted(&self.table, id, row, generation, self.now).unwrap();
+                    let reloaded = load::reload_evicted(
+                        &self.table,
+                        id,
+                        row,
+                        generation,
+                        self.now,
+                        load::IfFull::Refuse,
+                    )
+                    .unwrap();
                     if reloaded == ReloadOutcome::Absent {
                         query.absent_at = Some(generation);
                     }

@@ -232,7 +232,14 @@ fn a_row_read_before_its_slot_was_reinstalled_is_not_loaded() {
     };
 
     node.take_over(SLOT, epoch(9), &[], START);
-    let reloaded = load::reload_evicted(&node.table, id, Some(&stale_row), generation, START);
+    let reloaded = load::reload_evicted(
+        &node.table,
+        id,
+        Some(&stale_row),
+        generation,
+        START,
+        load::IfFull::Refuse,
+    );
     assert_eq!(reloaded, Ok(ReloadOutcome::Retry));
     let outcome = node.table.check(START, &query(&limits, id));
     assert!(matches!(outcome, Ok(StampedVerdict { verdict, .. }) if verdict.remaining == 4));
