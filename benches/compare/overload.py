@@ -1,7 +1,8 @@
 """Offers three replicas more checks than they can decide, and shows what callers get.
 
 The nodes share one core, and the load has the others. Exits with 1 if a key that has spent its limit
-passes, a node applies `on_failure`, a slot moves, or the cluster does not recover.
+passes, a node applies `on_failure`, too few checks are decided, a slot moves, or the cluster does not
+recover.
 
 A generator's report has `seconds`, the number of `outcomes` by name, and the `latency_us` of the
 decided checks. An outcome is `allowed`, `denied`, `degraded`, or the code of an error.
@@ -58,6 +59,10 @@ TITLES = {
     "rust": "Rust client",
     "go": "Go SDK",
 }
+
+# The share of the offered checks, up to the capacity, that must be decided. Over HTTP/1 and gRPC, the
+# generator has no useful bound, so refusing its excess takes most of the nodes' time.
+FLOORS = {"http": 0.05, "nginx": 0.4, "grpc": 0.05, "resp": 0.4, "rust": 0.4, "go": 0.4}
 
 # That is 2,000 requests for three nodes with a core each.
 BURST_PER_CORE = 667
@@ -264,6 +269,12 @@ def decided_per_second(report):
     return (outcomes["allowed"] + outcomes["denied"]) / report["seconds"]
 
 
+def floor_of(generator, load, capacity):
+    """Returns how many checks a second must be decided."""
+    is_stopped_by_first_stage = generator.name == "nginx" and load.keys == 1
+    return 0 if is_stopped_by_first_stage else FLOORS[generator.name] * min(load.rate, capacity)
+
+
 def measure(generator, load, capacity):
     """Offers the load while bystanders look on, and returns a row of the results."""
     with Bystanders(generator) as bystanders:
@@ -279,6 +290,7 @@ def measure(generator, load, capacity):
         passed += outcomes["allowed"] + outcomes["degraded"]
     return {
         "capacity": capacity,
+        "floor": floor_of(generator, load, capacity),
         "offered": (outcomes.total() - outcomes["not-sent"]) / report["seconds"],
         "decided": decided_per_second(report),
         "latency_us": report["latency_us"],
@@ -311,6 +323,7 @@ def faults_of(row):
         {
             "spent keys passed": row["spent_keys_passed"],
             "checks were degraded": row["degraded"],
+            "floods got too few decisions": row["decided"] < row["floor"],
             "floods had no end": row["recovery_seconds"] is None,
         }
     )
@@ -425,6 +438,7 @@ def main():
         generators = [through_proxy if name == "nginx" else Generator(name, nodes) for name in args.ways]
         sweeps = {TITLES[generator.name]: sweep(generator, args, faults) for generator in generators}
         failover = fail_over(through_proxy, args.seconds)
+        faults["failovers got too few decisions"] += failover["decided"] < failover["floor"]
         problems = ", ".join(f"{count:,} {name}" for name, count in (+faults).items())
         print(f"\nFAILED: {problems}" if problems else "\nPassed.")
 
