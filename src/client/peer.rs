@@ -30,6 +30,9 @@ use super::conn::{
 /// listening, and QUIC retransmits that packet at growing intervals.
 const STALE_ATTEMPT_AGE: Duration = Duration::from_millis(100);
 
+/// The first handshake with a healthy peer ends within this time, even in a flood.
+const FIRST_HANDSHAKE_TIME: Duration = Duration::from_secs(1);
+
 /// How long a sent request still waits for a responsive node after its slot has moved. After a
 /// hand-off the old owner responds at once, and sending the request again would count it twice.
 const OLD_OWNER_WAIT: Duration = Duration::from_millis(500);
@@ -118,14 +121,21 @@ impl Drop for ForwardPermit {
     }
 }
 
+/// What has become of the attempts to connect to a peer.
+#[derive(Debug, Default)]
+struct DialHistory {
+    attempts: u64,
+    /// When the first of the current series of attempts failed.
+    down_since: Option<Duration>,
+}
+
 /// A connection to one peer, which is kept up until this is dropped.
 #[derive(Debug)]
 pub struct PeerClient {
     connection: Arc<ManagedConnection>,
     budget: Arc<ForwardBudget>,
     clock: Stopwatch,
-    /// When the first of the current series of connection attempts failed.
-    down_since: Arc<Mutex<Option<Duration>>>,
+    history: Arc<Mutex<DialHistory>>,
     _task: JoinSet<()>,
 }
 
@@ -139,14 +149,14 @@ impl PeerClient {
     ) -> Self {
         let clock = Stopwatch::start();
         let connection = ManagedConnection::new(budget.max_checks, clock);
-        let down_since = Arc::default();
+        let history = Arc::default();
         let connector = PeerConnector {
             dialer: Dialer::new(vec![address.into()], config.config, config.revocations)
                 .for_peer(config.handshake, config.bind_ip)
                 .expecting(node),
             connection: Arc::clone(&connection),
             clock,
-            down_since: Arc::clone(&down_since),
+            history: Arc::clone(&history),
             lateness: config.lateness,
         };
         let mut task = JoinSet::new();
@@ -155,7 +165,7 @@ impl PeerClient {
             connection,
             budget,
             clock,
-            down_since,
+            history,
             _task: task,
         }
     }
@@ -170,16 +180,19 @@ impl PeerClient {
         self.connection.health() == Health::Up
     }
 
-    /// Returns whether the peer is up, or the first attempt to connect has only just begun.
+    /// Returns whether nothing suggests that the peer is out of service.
+    ///
+    /// A new connection does not clear a peer that has been given up before: one whose disk hangs
+    /// still completes handshakes.
     pub fn seems_up(&self) -> bool {
-        let is_new = self.clock.now() < STALE_ATTEMPT_AGE && self.down_since.lock().is_none();
-        self.is_up() || is_new
-    }
-
-    /// Returns whether the peer has responded to any request within the last `span`.
-    pub fn has_responded_within(&self, span: Duration) -> bool {
-        let last_response = self.connection.last_response();
-        last_response.is_some_and(|at| self.clock.now().saturating_sub(at) < span)
+        if self.history.lock().attempts > 1 {
+            return self.is_up() && self.connection.has_responded();
+        }
+        match self.connection.health() {
+            Health::Up => true,
+            Health::Connecting => self.clock.now() < FIRST_HANDSHAKE_TIME,
+            Health::Unresponsive | Health::Down | Health::Closed => false,
+        }
     }
 
     /// Returns whether the budget admits a caller that has `load` checks outstanding.
@@ -305,13 +318,15 @@ impl PeerClient {
         match self.connection.health() {
             Health::Up => ForwardError::Overloaded,
             // A burst can arrive before the first connection attempt has ended.
-            Health::Connecting if self.down_since.lock().is_none() => ForwardError::Overloaded,
+            Health::Connecting if self.history.lock().down_since.is_none() => {
+                ForwardError::Overloaded
+            }
             _ => self.not_sent(),
         }
     }
 
     fn not_sent(&self) -> ForwardError {
-        let down_since = *self.down_since.lock();
+        let down_since = self.history.lock().down_since;
         let down_for = down_since.map(|since| self.clock.now().saturating_sub(since));
         ForwardError::NotSent { down_for }
     }
@@ -332,7 +347,7 @@ struct PeerConnector {
     dialer: Dialer,
     connection: Arc<ManagedConnection>,
     clock: Stopwatch,
-    down_since: Arc<Mutex<Option<Duration>>>,
+    history: Arc<Mutex<DialHistory>>,
     lateness: Arc<Lateness>,
 }
 
@@ -343,6 +358,7 @@ impl Connector for PeerConnector {
     /// Restarts a stale attempt when the peer is reported alive, but only once: a slow peer may be
     /// reported alive again and again.
     async fn connect(&self) -> Result<EstablishedSession, ConnectError> {
+        self.history.lock().attempts += 1;
         let should_restart = async {
             tokio::time::sleep(STALE_ATTEMPT_AGE).await;
             self.connection.reconnect_requested().await;
@@ -357,7 +373,7 @@ impl Connector for PeerConnector {
             Some(result) => result,
             None => self.dialer.connect().await,
         };
-        let mut down_since = self.down_since.lock();
+        let down_since = &mut self.history.lock().down_since;
         if result.is_ok() {
             *down_since = None;
         } else if down_since.is_none() {

@@ -7,6 +7,7 @@
 //! | `NotOwner` | no | at once, at the new owner; not twice in a row |
 //! | `Overloaded`, `KeyOverloaded` | no | after the delay that the node asks for |
 //! | `Unavailable`, `CountsUnavailable`, `DeadlineExceeded` | no | after a backoff |
+//! | a [lasting outage](WireError::is_lasting_outage) | no | at once, and once at each other node |
 //! | connection lost | maybe | at once, if repeatable |
 //! | `ResponseLost`, `StorageFailed`, `Internal` | maybe | after a backoff, if repeatable |
 //!
@@ -145,6 +146,7 @@ impl RetryState {
         let delay = match self.on_failure(failure, now, jitter) {
             Ok(delay) => delay,
             Err(error) if self.may_outlast(&cause) => {
+                self.params.preference = Preference::Owner;
                 self.may_have_counted |= error.may_have_counted();
                 self.params.queued_at = now;
                 self.back_off(jitter)
@@ -191,6 +193,8 @@ impl RetryState {
         let delay = match &failure {
             CallFailure::NotSent | CallFailure::Unreachable(_) => Some(Duration::ZERO),
             CallFailure::NoConnection(_) if is_new_call => None,
+            // No other node is left to try.
+            CallFailure::NoConnection(_) if matches!(preference, Preference::Other(_)) => None,
             CallFailure::NoConnection(error) => {
                 self.may_wait_out(error).then(|| self.back_off(jitter))
             }
@@ -198,6 +202,12 @@ impl RetryState {
                 self.requests += 1;
                 self.avoid_stale_connections(*node, *last_heard);
                 self.try_resend().then_some(Duration::ZERO)
+            }
+            CallFailure::Refused(error) if error.is_lasting_outage() => {
+                self.requests += 1;
+                self.remember_if_fail_closed(error);
+                self.params.preference = preference.next_node();
+                Some(Duration::ZERO)
             }
             CallFailure::Refused(error) => {
                 self.requests += 1;
@@ -209,7 +219,7 @@ impl RetryState {
         // That a replica has refused the check is no reason to keep it from the owner.
         let delay = match preference {
             Preference::Nearest => delay.and(Some(Duration::ZERO)),
-            Preference::Owner | Preference::WaitForOwner => delay,
+            Preference::Owner | Preference::WaitForOwner | Preference::Other(_) => delay,
         };
 
         match delay.filter(|_| self.requests < MAX_REQUESTS) {
@@ -358,6 +368,22 @@ mod tests {
 
         let at_most_once = call(RequestClass::AtMostOnce).prefer_nearest();
         assert_eq!(at_most_once.params().preference, Preference::Owner);
+    }
+
+    #[test]
+    fn a_lasting_outage_goes_to_each_other_node_at_once_and_then_ends_the_call() {
+        let lasting = WireError::CountsUnavailable {
+            cause: crate::error::Outage::NoQuorum,
+            retry_ms: 1000,
+        };
+        let mut state = call(RequestClass::Repeatable);
+        for other in 0..2 {
+            assert!(refuse(&mut state, lasting.clone()).unwrap().is_zero());
+            assert_eq!(state.params().preference, Preference::Other(other));
+        }
+        let none_left = CallFailure::NoConnection(Error::Overloaded);
+        let error = state.on_failure(none_left, START, 0.0).unwrap_err();
+        assert!(matches!(error, Error::Refused(it) if it == lasting));
     }
 
     #[test]

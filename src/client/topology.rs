@@ -56,6 +56,20 @@ pub(crate) enum Preference {
     Owner,
     /// The owner, even if it is still connecting. For the attempt after a redirect.
     WaitForOwner,
+    /// Of the connected nodes other than the usual one, that with this index. For the attempts after
+    /// a lasting outage, whose reporter may be cut off.
+    Other(u8),
+}
+
+impl Preference {
+    /// Where to go after this choice has led to a lasting outage.
+    pub(crate) const fn next_node(self) -> Self {
+        match self {
+            Self::Nearest => Self::Owner,
+            Self::Owner | Self::WaitForOwner => Self::Other(0),
+            Self::Other(index) => Self::Other(index.saturating_add(1)),
+        }
+    }
 }
 
 /// Everything about a request that affects the choice of its connection and frame.
@@ -239,6 +253,15 @@ impl Topology {
             rotation,
             error: EnqueueError::Closed,
         };
+
+        if let Preference::Other(index) = params.preference {
+            let usual = self.likely_pool(params);
+            let is_other =
+                |&pool: &usize| pool != usual && self.pools[pool].has_connection(Health::Up);
+            let other = (0..self.pools.len()).filter(is_other).nth(index.into());
+            let pending = other.and_then(|pool| search.try_proxy(pool, Health::Up));
+            return pending.ok_or(search.error);
+        }
 
         if let Some(relay) = self.relay(params) {
             if let Some(pending) = search.try_proxy(relay.pool, Health::Up) {

@@ -13,13 +13,13 @@ use ratelimit_core::protocol::admin::{HotKeys, KeyInspection, NodeDenials, Polic
 use ratelimit_core::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, WaitContext, WaitRequest, WireDecision,
 };
-use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::error::{LASTING_OUTAGE_RETRY_MS, WireError};
 use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::protocol::provisional::NeededCommit;
 use ratelimit_core::types::{DurabilityLevel, NodeId, Slot, SlotTime, validate_key};
 
+use crate::clock::boot_now_ms;
 use crate::clock::wall::WallClockMonitor;
-use crate::clock::{boot_now_ms, mono_now};
 use crate::error::EngineError;
 use crate::options::{EngineOptions, NodeInfo, NodeRole};
 use crate::policy::registry::{self, ActivePolicy, PolicyCache, PolicyRegistry};
@@ -35,8 +35,8 @@ use crate::request::shadow::try_shadow_limits;
 use crate::request::status;
 use crate::request::wait::{WaitQueues, Waiter};
 use crate::response::{
-    CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OUTAGE_RETRY_MS,
-    PendingDecision, PendingResponse,
+    CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, PendingDecision,
+    PendingResponse,
 };
 use crate::slots::SlotManager;
 use crate::state::clock_stamp;
@@ -315,7 +315,7 @@ impl Engine {
         let reason = DegradedReason::OwnerUnreachable;
         let pending = self
             .checker
-            .degraded(&policy, limits, reason, OUTAGE_RETRY_MS);
+            .degraded(&policy, limits, reason, LASTING_OUTAGE_RETRY_MS);
         pending.decision
     }
 
@@ -680,8 +680,12 @@ impl GrantTracker for Engine {
         self.quorum.commits_needed_from(replica, barriers)
     }
 
-    fn is_busy(&self) -> bool {
-        self.load.is_busy(mono_now())
+    fn is_stalled(&self, barrier: CommitBarrier) -> bool {
+        if self.is_stored(barrier) {
+            self.quorum.is_stalled(barrier)
+        } else {
+            self.committer().disk_is_slow()
+        }
     }
 
     fn record_replaced_grant(&self, failed_open: bool) {

@@ -76,8 +76,8 @@ pub use self::recovery::startup::{ClusterHooks, OpenedStore, open_store};
 pub use self::request::check::OnEvicted;
 pub use self::request::wait::{NoRoom, WaitMetrics, WaitPermit, WaitQueues, WaitRefusals};
 pub use self::response::{
-    CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OWNER_UNREACHABLE,
-    PendingDecision, PendingResponse,
+    CheckMode, CheckResult, CommitBarrier, CommitStatus, FailsOpen, GrantTracker,
+    OWNER_UNREACHABLE, PendingDecision, PendingResponse, TIMED_OUT,
 };
 pub use self::state::quorum::{CommitQuorum, SyncDemand};
 pub use self::state::version_gate::{PromiseError, VersionGate};

@@ -1,8 +1,8 @@
 //! Decisions that wait for their commit, and the rule for releasing them.
 //!
 //! A grant may be sent only once its commit is durable. If that cannot be confirmed, the grant is
-//! replaced with an error, or with a degraded decision if its policy fails open. The permits may
-//! stay counted, which is safe.
+//! replaced with an error. If there is evidence of an outage, and its policy fails open, it is
+//! replaced with a degraded decision instead. The permits may stay counted, which is safe.
 //!
 //! An answer that changes nothing may have to wait in the same way, because the node may have been
 //! replaced as the slot's owner without knowing it. `table/key/outcomes.rs` says for which commit.
@@ -10,12 +10,12 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use ratelimit_core::policy::Durability;
+use ratelimit_core::policy::{Durability, Policy};
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{
     ProvisionalDecisions, ResponseBody, WireDecision, WireSource,
 };
-use ratelimit_core::protocol::error::{Outage, WireError};
+use ratelimit_core::protocol::error::{LASTING_OUTAGE_RETRY_MS, Outage, WireError};
 use ratelimit_core::protocol::provisional::NeededCommit;
 use ratelimit_core::types::{DurabilityLevel, NodeId, Slot};
 use smallvec::SmallVec;
@@ -28,16 +28,21 @@ pub type CheckResult = Result<WireDecision, WireError>;
 /// A client gives up if the hint exceeds its time left, or after four retries. So the hint must be
 /// well below a usual timeout, and four of them must outlast the failover.
 pub(crate) const OUTAGE_RETRY_MS: u64 = 200;
+const _: () = assert!(
+    OUTAGE_RETRY_MS < LASTING_OUTAGE_RETRY_MS,
+    "G15: clients tell a failover, which they wait for, from a lasting outage by this hint"
+);
 
-/// The error when no owner of a key has answered, and nothing was counted.
+/// The error when a key's owner is unreachable, and nothing was counted. The node has already waited
+/// for a failover, or knows that none is coming.
 pub const OWNER_UNREACHABLE: WireError = WireError::CountsUnavailable {
     cause: Outage::OwnerUnreachable,
-    retry_ms: OUTAGE_RETRY_MS,
+    retry_ms: LASTING_OUTAGE_RETRY_MS,
 };
 
-/// The error for a command on a slot that has no quorum.
-pub(crate) const NO_QUORUM: WireError = WireError::CountsUnavailable {
-    cause: Outage::NoQuorum,
+/// The error for a check whose time is up although nothing points to an outage. Nothing was counted.
+pub const TIMED_OUT: WireError = WireError::CountsUnavailable {
+    cause: Outage::Timeout,
     retry_ms: OUTAGE_RETRY_MS,
 };
 
@@ -68,8 +73,29 @@ pub struct CommitBarrier {
     pub durability: Durability,
     /// The slot that changed.
     pub slot: Slot,
-    /// Whether the policy allows a request even if its grant cannot be made durable.
-    pub fails_open: bool,
+    pub fails_open: FailsOpen,
+}
+
+/// When a request is allowed although its grant cannot be made durable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FailsOpen {
+    Never,
+    /// Only on evidence of an outage. If a timeout were enough, a flood would lift the limit.
+    InOutage,
+    /// Also after a mere timeout, because a policy in shadow mode has no limit to lift.
+    Always,
+}
+
+impl FailsOpen {
+    pub(crate) fn of(policy: &Policy) -> Self {
+        if policy.shadow {
+            Self::Always
+        } else if policy.fails_open() {
+            Self::InOutage
+        } else {
+            Self::Never
+        }
+    }
 }
 
 impl CommitBarrier {
@@ -79,7 +105,7 @@ impl CommitBarrier {
             commit,
             durability: Durability::Process,
             slot,
-            fails_open: false,
+            fails_open: FailsOpen::Never,
         }
     }
 
@@ -136,8 +162,8 @@ pub trait GrantTracker: Send + Sync {
         None
     }
 
-    /// Whether the node's load explains why a commit or a response takes so long.
-    fn is_busy(&self) -> bool {
+    /// Whether a pending `barrier` waits for a disk that has stalled, on this node or on a replica.
+    fn is_stalled(&self, _barrier: CommitBarrier) -> bool {
         false
     }
 
@@ -277,12 +303,13 @@ impl PendingDecision {
         let Some(error) = status.error() else {
             return;
         };
-        // If the policy fails open, even a denial becomes a degraded grant once its commit is in
-        // doubt or has failed. A commit that is merely slow must not do that, or a burst would lift
-        // the limit. On a busy node, it is no outage for a grant either.
-        let is_merely_slow =
-            status == CommitStatus::Pending && (!decision.allowed || tracker.is_busy());
-        let fails_open = barrier.fails_open && !is_merely_slow;
+        // Even a denial fails open once its commit is in doubt or has failed, but never before.
+        let is_pending = status == CommitStatus::Pending;
+        let fails_open = match barrier.fails_open {
+            FailsOpen::Never => false,
+            FailsOpen::InOutage => !is_pending || (decision.allowed && tracker.is_stalled(barrier)),
+            FailsOpen::Always => !is_pending || decision.allowed,
+        };
         tracker.record_replaced_grant(fails_open);
         self.decision = if fails_open {
             Ok(WireDecision {
@@ -329,7 +356,7 @@ impl PendingResponse {
     /// Makes a commit that is not durable an error, even if the policy fails open.
     pub fn fail_closed(&mut self) {
         for barrier in &mut self.barriers {
-            barrier.fails_open = false;
+            barrier.fails_open = FailsOpen::Never;
         }
     }
 
@@ -405,6 +432,7 @@ fn release_body(
 mod tests {
     use ratelimit_core::decision::Decision;
     use ratelimit_core::policy::DenialCause;
+    use ratelimit_core::types::Source;
 
     use super::*;
 
@@ -432,7 +460,7 @@ mod tests {
             ..WireDecision::from(&Decision::deny(1, Duration::from_secs(1)))
         };
         let barrier = CommitBarrier {
-            fails_open: true,
+            fails_open: FailsOpen::InOutage,
             ..CommitBarrier::confirmation(1, Slot::new(0).unwrap())
         };
         let pending = PendingDecision {
@@ -441,6 +469,21 @@ mod tests {
         };
         let released = pending.release(&CommitStatus::InDoubt).unwrap();
         assert_eq!((released.allowed, released.cause), (true, None));
+    }
+
+    #[test]
+    fn a_grant_whose_commit_is_merely_slow_fails_open_only_in_shadow_mode() {
+        let release = |fails_open| {
+            let grant = WireDecision::from(&Decision::new(true, 1, 0, Source::Owner));
+            let barrier = CommitBarrier {
+                fails_open,
+                ..CommitBarrier::confirmation(1, Slot::new(0).unwrap())
+            };
+            let pending = PendingDecision::new(Ok(grant), Some(barrier));
+            pending.release(&CommitStatus::Pending).map(|it| it.source)
+        };
+        assert_eq!(release(FailsOpen::InOutage), Err(WireError::ResponseLost));
+        assert_eq!(release(FailsOpen::Always), Ok(WireSource::Degraded));
     }
 
     #[test]
@@ -461,7 +504,7 @@ mod tests {
             permanent_block: false,
         };
         let barrier = CommitBarrier {
-            fails_open: true,
+            fails_open: FailsOpen::InOutage,
             ..CommitBarrier::confirmation(1, Slot::new(0).unwrap())
         };
         let release = |body| PendingResponse::new(body, [barrier]).release(&CommitStatus::Pending);

@@ -128,6 +128,8 @@ def problem_response(request, fault):
     }
     if "retry_after_ms" in fault:
         problem["retry_after_ms"] = fault["retry_after_ms"]
+    if fault.get("lasting"):
+        problem["lasting"] = True
 
     if request.url.path == "/v1/batch":
         results = [problem for _ in keys_of(request)]

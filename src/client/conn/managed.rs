@@ -117,9 +117,9 @@ impl ManagedConnection {
         self.multiplexer.health()
     }
 
-    /// Returns when the node last responded to a request on the current stream.
-    pub(crate) fn last_response(&self) -> Option<Duration> {
-        self.multiplexer.last_response()
+    /// Returns whether the node has responded to a request on the current stream.
+    pub(crate) fn has_responded(&self) -> bool {
+        self.multiplexer.has_responded()
     }
 
     /// Returns the node's distance, if the connection is up and has been measured.

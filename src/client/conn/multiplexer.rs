@@ -391,11 +391,6 @@ impl Multiplexer {
         self.state.lock().has_responded
     }
 
-    pub(super) fn last_response(&self) -> Option<Duration> {
-        let state = self.state.lock();
-        state.has_responded.then_some(state.last_heard)
-    }
-
     /// Records a failed connection attempt. Requests are rejected until the next success.
     pub(super) fn set_down(&self, error: ConnectError) {
         let error = Arc::new(error);

@@ -224,12 +224,6 @@ impl Forwarder {
         !self.is_unresponsive(owner) && self.connection_to(owner).is_some_and(|it| it.seems_up())
     }
 
-    /// Whether `owner` has responded to any request of this thread within the last `span`.
-    pub(super) fn has_responded_within(&self, owner: NodeId, span: Duration) -> bool {
-        self.connection_to(owner)
-            .is_some_and(|it| it.has_responded_within(span))
-    }
-
     /// Whether the queue to `owner` has no room for a caller that has `load` checks outstanding.
     pub(super) fn is_queue_full(&self, owner: NodeId, load: usize) -> bool {
         self.connection_to(owner)

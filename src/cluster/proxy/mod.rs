@@ -16,8 +16,8 @@
 //! - It cannot reach the owner itself.
 //!
 //! One loop ([`retry`]) moves checks and commands between these paths until their deadline, and
-//! then applies the policy's `on_failure`. Each owner gets its own tasks and its own bounded
-//! queues, so a slow or dead owner delays only its own keys.
+//! in an outage then applies the policy's `on_failure`. Each owner gets its own tasks and its own
+//! bounded queues, so a slow or dead owner delays only its own keys.
 //!
 //! A [`waiter`] takes the same paths, but no room in those queues.
 

@@ -9,8 +9,8 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame;
 use ratelimit_engine::{
-    CheckMode, CommitBarrier, GrantTracker, OWNER_UNREACHABLE, OnEvicted, PendingDecision,
-    PendingResponse,
+    CheckMode, CheckResult, CommitBarrier, GrantTracker, OWNER_UNREACHABLE, OnEvicted,
+    PendingDecision, PendingResponse, TIMED_OUT,
 };
 
 use super::local::LocalLimiter;
@@ -25,6 +25,27 @@ pub(super) enum SideEffect {
     AtMostOnce,
 }
 
+/// Why a request has no result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// There is evidence that its owner is out of service.
+    Outage,
+    /// Its time is up, and nothing else is known to be wrong.
+    Timeout,
+}
+
+impl Failure {
+    /// Applies the policy's `on_failure` to an outage. A policy in shadow mode has no limit that a
+    /// flood could lift, so it takes a timeout for one.
+    fn answer(self, check: &CheckRequest<'_>, limiter: &dyn LocalLimiter) -> CheckResult {
+        if self == Self::Timeout && limiter.is_enforced(check)? {
+            limiter.record_replaced_grant(false);
+            return Err(TIMED_OUT);
+        }
+        limiter.owner_unreachable(check)
+    }
+}
+
 /// A request that has one or more parts, each for one key. Lists have one entry per part.
 pub(super) trait Request: Clone + Send + Sync + 'static {
     /// The response to one part.
@@ -33,9 +54,6 @@ pub(super) trait Request: Clone + Send + Sync + 'static {
     type Pending: Send + 'static;
 
     fn side_effect(&self) -> SideEffect;
-
-    /// Whether the request contains a check, which only its policy may let fail open.
-    fn has_check(&self) -> bool;
 
     /// Returns the request that consists of the parts at `positions`, which is not empty.
     fn select(&self, positions: &[usize]) -> Self;
@@ -60,8 +78,12 @@ pub(super) trait Request: Clone + Send + Sync + 'static {
         tracker: &dyn GrantTracker,
     ) -> Result<Self::Response, WireError>;
 
-    /// The results when no owner has answered. For a check, the policy's `on_failure` applies.
-    fn on_failure(&self, limiter: &dyn LocalLimiter) -> Vec<Result<Self::Response, WireError>>;
+    /// The results when no owner has answered.
+    fn on_failure(
+        &self,
+        limiter: &dyn LocalLimiter,
+        failure: Failure,
+    ) -> Vec<Result<Self::Response, WireError>>;
 }
 
 /// Checks or peeks that fit into one frame.
@@ -96,10 +118,6 @@ impl Request for Checks {
             CheckMode::Consume => SideEffect::Repeatable,
             CheckMode::Peek => SideEffect::None,
         }
-    }
-
-    fn has_check(&self) -> bool {
-        true
     }
 
     fn select(&self, positions: &[usize]) -> Self {
@@ -149,11 +167,15 @@ impl Request for Checks {
         pending.release(tracker)
     }
 
-    fn on_failure(&self, limiter: &dyn LocalLimiter) -> Vec<Result<WireDecision, WireError>> {
+    fn on_failure(
+        &self,
+        limiter: &dyn LocalLimiter,
+        failure: Failure,
+    ) -> Vec<Result<WireDecision, WireError>> {
         self.encoded
             .decode()
             .into_iter()
-            .map(|check| limiter.owner_unreachable(&check))
+            .map(|check| failure.answer(&check, limiter))
             .collect()
     }
 }
@@ -210,10 +232,6 @@ impl Request for Command {
         }
     }
 
-    fn has_check(&self) -> bool {
-        self.body().claimed_check().is_some()
-    }
-
     fn select(&self, _positions: &[usize]) -> Self {
         self.clone()
     }
@@ -259,28 +277,33 @@ impl Request for Command {
         pending.release(tracker).into_result()
     }
 
-    fn on_failure(&self, limiter: &dyn LocalLimiter) -> Vec<Result<ResponseBody, WireError>> {
+    fn on_failure(
+        &self,
+        limiter: &dyn LocalLimiter,
+        failure: Failure,
+    ) -> Vec<Result<ResponseBody, WireError>> {
         vec![match self.body() {
-            RequestBody::Reserve { check, .. } => limiter
-                .owner_unreachable(&check)
+            RequestBody::Reserve { check, .. } => failure
+                .answer(&check, limiter)
                 .map(ResponseBody::unreserved),
-            RequestBody::Lease { check, .. } => limiter
-                .owner_unreachable(&check)
-                .map(ResponseBody::unleased),
+            RequestBody::Lease { check, .. } => {
+                failure.answer(&check, limiter).map(ResponseBody::unleased)
+            }
             RequestBody::Wait { context, .. } if context.kind == WaiterKind::Placeholder => {
                 Ok(ResponseBody::Done)
             }
             RequestBody::Wait {
                 request: waiter, ..
-            } => {
-                limiter
-                    .owner_unreachable(&waiter.check)
-                    .map(|decision| match waiter.reservation {
-                        Some(_) => ResponseBody::unreserved(decision),
-                        None => ResponseBody::Decisions(vec![Ok(decision)]),
-                    })
-            }
-            _ => Err(OWNER_UNREACHABLE),
+            } => failure
+                .answer(&waiter.check, limiter)
+                .map(|decision| match waiter.reservation {
+                    Some(_) => ResponseBody::unreserved(decision),
+                    None => ResponseBody::Decisions(vec![Ok(decision)]),
+                }),
+            _ if failure == Failure::Outage => Err(OWNER_UNREACHABLE),
+            // A caller may fail open on `DeadlineExceeded`, whatever the policy says.
+            command if command.claimed_check().is_some() => Err(TIMED_OUT),
+            _ => Err(WireError::DeadlineExceeded),
         }]
     }
 }

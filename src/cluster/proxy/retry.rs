@@ -4,14 +4,18 @@
 //! |---|---|---|
 //! | slot not served, `NotOwner`, `Unavailable`, not sent | no | retry |
 //! | connection lost, no response, `ResponseLost` | maybe | retry, unless it is [at most once] |
-//! | no quorum, unless it is the first attempt | no | retry |
+//! | no quorum, unless it is the first attempt or the outage is lasting | no | retry |
 //! | the queue to the owner is full | no | wait briefly for room, then `Overloaded` |
-//! | the queue to a relay, or one at the owner, is full | no | retry briefly, then `Overloaded` |
+//! | the queue to a relay, or a queue or the table at the owner, is full | no | retry briefly, then `Overloaded` |
 //! | any other response, such as the refusal of an owner that sheds load | | pass it on |
 //!
 //! A retry starts as soon as a slot moves, or else after a backoff. The loop gives up early only if
 //! waiting cannot help: this node is removed, the slot is [unavailable], or its owner is
 //! unreachable and [will not be replaced].
+//!
+//! When the time is up, the policy's `on_failure` applies only on evidence of an outage: the owner
+//! has left pings or a handshake unanswered, it has reported an outage, or the slot is not served. Any
+//! other timeout is an error, because a flood can cause it.
 //!
 //! Only the first attempt of a check goes through [its zone's replica].
 //!
@@ -30,16 +34,16 @@ use std::time::Duration;
 use futures_util::future::select;
 use ratelimit_client::internal::{ForwardError, ForwardPermit, deadline_slack};
 use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
-use ratelimit_core::protocol::error::{Outage, WireError};
+use ratelimit_core::protocol::error::{LASTING_OUTAGE_RETRY_MS, Outage, WireError};
 use ratelimit_core::routing::slot_map::SlotRoute;
 use ratelimit_core::runtime::simulation;
-use ratelimit_core::types::{Backoff, MonoTime, NodeId, Slot, max_queue_wait};
+use ratelimit_core::types::{Backoff, MAX_QUEUE_WAIT, MonoTime, NodeId, Slot, max_queue_wait};
 use ratelimit_engine::{CheckMode, OnEvicted, clock};
 
 use super::deferred::{BoxedTask, DeferredCheck, DeferredResults, Hop, with_margin};
 use super::forwarder::{ForwardRequest, Forwarder};
 use super::local::{LocalExecutor, LocalLimiter};
-use super::request::{Checks, Command, Request, SideEffect, command_result};
+use super::request::{Checks, Command, Failure, Request, SideEffect, command_result};
 use super::waiter::Waiter;
 
 /// Evicted keys that one blocking thread reads in sequence. Large enough to amortize the hand-over
@@ -159,8 +163,6 @@ struct Job<R> {
     queue_deadline: Option<MonoTime>,
     /// An owner has reported that it has no quorum, or cannot use the slot.
     has_met_outage: bool,
-    /// When the first attempt began that may have been executed, but has brought no result.
-    unanswered_since: Option<MonoTime>,
     /// The checks that the caller has outstanding.
     load: usize,
     backoff: Backoff,
@@ -176,7 +178,6 @@ impl<R: Request> Job<R> {
             deadline,
             queue_deadline: None,
             has_met_outage: false,
-            unanswered_since: None,
             load,
             backoff: Backoff::up_to(MAX_BACKOFF),
         }
@@ -387,7 +388,6 @@ impl RetryLoop {
 
             // Held from the first failure until the next attempt.
             let mut permit = None;
-            let started = clock::mono_now();
             let outcomes = match destination {
                 Destination::Remote(owner) => self.forward(&job, owner, &mut permit).await,
                 Destination::Local => self.execute_locally(&job).await,
@@ -395,9 +395,6 @@ impl RetryLoop {
                 Destination::Nowhere => job.all(|| Outcome::Hopeless),
             };
             job.zone_relay = None;
-            if outcomes.iter().any(|it| matches!(it, Outcome::InDoubt)) {
-                job.unanswered_since.get_or_insert(started);
-            }
             let is_overloaded = outcomes.iter().any(Outcome::is_overloaded);
             if let Some(results) = self.conclude(&mut job, outcomes) {
                 return results;
@@ -583,7 +580,7 @@ impl RetryLoop {
                 // A slot that has just failed over may need a moment to regain its quorum.
                 Outcome::Final(Err(WireError::CountsUnavailable {
                     cause: Outage::NoQuorum,
-                    ..
+                    retry_ms: ..LASTING_OUTAGE_RETRY_MS,
                 })) if is_retry => {
                     job.has_met_outage = true;
                     retry.push(position);
@@ -619,7 +616,8 @@ impl RetryLoop {
         if retry.len() == job.parts.len() {
             return None;
         }
-        results.extend(job.select(&failed).iter().flat_map(|job| self.give_up(job)));
+        let give_up = |job| self.give_up(job, Failure::Outage);
+        results.extend(job.select(&failed).iter().flat_map(give_up));
         results.extend(job.select(&shed).iter().flat_map(|job| self.shed(job)));
         let remaining = job.select(&retry).map(|job| self.task(job));
         Some(DeferredResults {
@@ -628,14 +626,14 @@ impl RetryLoop {
         })
     }
 
-    /// Fails a job because a node is too busy for it.
+    /// Fails a job because a queue has no room for it.
     fn shed<R: Request>(&self, job: &Job<R>) -> Vec<(usize, Result<R::Response, WireError>)> {
         self.local.limiter().record_overload();
         let result = |part: &Part| (part.index, Err(part.error(OVERLOADED)));
         job.parts.iter().map(result).collect()
     }
 
-    /// Fails a job whose time is up. Without a sign of an outage, its errors blame the deadline.
+    /// Fails a job whose time is up.
     fn time_out<R: Request>(
         &self,
         job: &Job<R>,
@@ -646,44 +644,20 @@ impl RetryLoop {
             Destination::Local => true,
             Destination::Unserved | Destination::Nowhere => false,
         };
-        if !seems_up || job.has_met_outage {
-            self.forwarder
-                .record_timeout(destination.remote(), job.parts.len());
-            return self.give_up(job);
+        if seems_up && !job.has_met_outage {
+            return self.give_up(job, Failure::Timeout);
         }
-        if self.is_busy(job, destination) {
-            return self.shed(job);
-        }
-
-        let mut results = self.give_up(job);
-        for (_, result) in &mut results {
-            if let Err(WireError::CountsUnavailable { cause, .. }) = result {
-                // A caller may fail open on `DeadlineExceeded`, whatever the policy says.
-                if job.request.has_check() {
-                    *cause = Outage::Timeout;
-                } else {
-                    *result = Err(WireError::DeadlineExceeded);
-                }
-            }
-        }
-        results
+        self.forwarder
+            .record_timeout(destination.remote(), job.parts.len());
+        self.give_up(job, Failure::Outage)
     }
 
-    /// Whether load explains why `job` has no result, so that `on_failure` must not apply.
-    ///
-    /// A busy owner goes on answering other requests. One that has died just after it got this one
-    /// has been silent for most of the wait.
-    fn is_busy<R: Request>(&self, job: &Job<R>, destination: Destination) -> bool {
-        let is_answering_others = |(owner, since): (NodeId, MonoTime)| {
-            let waited = clock::mono_now().since(since);
-            self.forwarder.has_responded_within(owner, waited / 2)
-        };
-        let unanswered = destination.remote().zip(job.unanswered_since);
-        self.local.limiter().is_busy() || unanswered.is_some_and(is_answering_others)
-    }
-
-    fn give_up<R: Request>(&self, job: &Job<R>) -> Vec<(usize, Result<R::Response, WireError>)> {
-        let results = job.request.on_failure(self.local.limiter());
+    fn give_up<R: Request>(
+        &self,
+        job: &Job<R>,
+        failure: Failure,
+    ) -> Vec<(usize, Result<R::Response, WireError>)> {
+        let results = job.request.on_failure(self.local.limiter(), failure);
         job.parts
             .iter()
             .zip(results)
@@ -804,12 +778,7 @@ impl RetryLoop {
                 Err(WireError::Unavailable) => Outcome::Unavailable,
                 Err(WireError::DeadlineExceeded) => Outcome::NotExecuted,
                 Err(WireError::ResponseLost) => Outcome::InDoubt,
-                // An owner that sheds load asks for longer than any request waits for room.
-                Err(WireError::Overloaded { retry_ms })
-                    if Duration::from_millis(retry_ms.into()) <= max_queue_wait(Duration::MAX) =>
-                {
-                    Outcome::Overloaded
-                }
+                Err(error) if lacks_room(&error) => Outcome::Overloaded,
                 result => Outcome::Final(result),
             })
             .collect()
@@ -846,6 +815,7 @@ impl RetryLoop {
 
         let release = |pending| match R::release(pending, limiter) {
             Err(WireError::ResponseLost) => Outcome::InDoubt,
+            Err(error) if lacks_room(&error) => Outcome::Overloaded,
             result => Outcome::Final(result),
         };
         executed
@@ -853,6 +823,13 @@ impl RetryLoop {
             .map(|pending| pending.map_or(Outcome::NotExecuted, release))
             .collect()
     }
+}
+
+/// Whether an owner has found a queue or its table full, which may pass in a moment. One that sheds
+/// load asks for longer than any request waits for room.
+fn lacks_room(error: &WireError) -> bool {
+    matches!(error, WireError::Overloaded { retry_ms }
+        if Duration::from_millis((*retry_ms).into()) <= MAX_QUEUE_WAIT)
 }
 
 /// Returns the response to a job that has one part.

@@ -220,8 +220,8 @@ impl Error {
     }
 
     /// Returns whether the limiter responded that the key's counts could not be read or stored. For
-    /// a check this means that its policy has `on_failure = "deny"`, or that the node has a bug. See
-    /// [`WireError::is_counting_failure`].
+    /// a check this means that its policy has `on_failure = "deny"`, that it has timed out at the node,
+    /// or that the node has a bug. See [`WireError::is_counting_failure`].
     pub fn is_counting_failure(&self) -> bool {
         match self {
             Self::Refused(error) => error.is_counting_failure(),

@@ -7,6 +7,9 @@ use strum::IntoStaticStr;
 use super::extensible::extensible;
 use crate::types::{HumanDuration, KeyError, KeyHashError, MAX_KEY_BYTES};
 
+/// The retry delay of an outage that [no failover is about to end](WireError::is_lasting_outage).
+pub const LASTING_OUTAGE_RETRY_MS: u64 = 1000;
+
 /// An error response from a node. Unless the variant says otherwise, nothing was counted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(remote = "Self")]
@@ -139,7 +142,8 @@ pub enum WireError {
         reason: String,
     },
     /// The key's counts are unavailable, so the request was not carried out. A check gets this
-    /// error only if its policy has `on_failure = "deny"`. It says nothing about the key's usage.
+    /// error only if its policy has `on_failure = "deny"`, or after a [timeout](Outage::Timeout). It
+    /// says nothing about the key's usage.
     #[error(
         "the key's counts are unavailable: {cause}; try again in {}",
         HumanDuration::from_ms(*retry_ms)
@@ -270,7 +274,7 @@ pub enum Outage {
     #[error("the owner's wall clock cannot be trusted for calendar quotas; see its log")]
     UntrustedClock,
     /// A check's timeout has passed, although its owner seems to be up. Unlike
-    /// [`WireError::DeadlineExceeded`], this comes from a policy that does not fail open.
+    /// [`WireError::DeadlineExceeded`], it never fails open, because a flood can cause it.
     #[error("the timeout passed before the key's owner answered")]
     Timeout,
 }
@@ -278,9 +282,9 @@ pub enum Outage {
 impl WireError {
     /// Returns whether the key's counts could not be read or stored.
     ///
-    /// If a check fails with such an error, reject the request. A policy that fails open turns all
-    /// of them into degraded decisions, except for [`Self::Internal`] and [`Self::Unknown`], which
-    /// never fail open.
+    /// If a check fails with such an error, reject the request. A policy that fails open turns them
+    /// into degraded decisions if the node has evidence of an outage. A mere timeout,
+    /// [`Self::Internal`] and [`Self::Unknown`] never fail open.
     pub const fn is_counting_failure(&self) -> bool {
         matches!(
             self,
@@ -301,6 +305,18 @@ impl WireError {
         matches!(
             self,
             Self::Unavailable | Self::NotOwner { .. } | Self::DeadlineExceeded
+        )
+    }
+
+    /// Returns whether the node has lost the key's owner or quorum, and expects no failover to end
+    /// that. Waiting is then futile, but another node may succeed, because this one may be cut off.
+    pub const fn is_lasting_outage(&self) -> bool {
+        matches!(
+            self,
+            Self::CountsUnavailable {
+                cause: Outage::OwnerUnreachable | Outage::NoQuorum,
+                retry_ms: LASTING_OUTAGE_RETRY_MS..,
+            }
         )
     }
 

@@ -49,7 +49,7 @@ pub use human_duration::HumanDuration;
 pub use key::{KeyError, MAX_KEY_BYTES, validate_key};
 pub use key_hash::{BY_HASH, KeyHash, KeyHashError};
 pub use node::{BootCounter, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
-pub use overload::{has_room, max_queue_wait};
+pub use overload::{MAX_QUEUE_WAIT, has_room, max_queue_wait};
 pub use random::SplitMix64;
 pub use rate_limit_headers::{Quota, QuotaUsage, ceil_seconds, render_quotas};
 pub use role::{MAX_NAME_BYTES, Role};

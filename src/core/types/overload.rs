@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+/// No request waits longer for room in a full queue.
+pub const MAX_QUEUE_WAIT: Duration = Duration::from_secs(1);
+
 /// The most checks that a caller has outstanding without being considered a burst.
 const MAX_SMALL_LOAD: usize = 16;
 
@@ -21,7 +24,7 @@ pub fn has_room(used: usize, capacity: usize, load: usize) -> bool {
 }
 
 /// Returns how long a request with this `timeout` waits for room in a full queue. Most of the
-/// timeout is left, because a request that times out at its owner looks like an outage.
+/// timeout is left, because a request that times out at its owner may have been counted in vain.
 pub fn max_queue_wait(timeout: Duration) -> Duration {
-    (timeout / 4).min(Duration::from_secs(1))
+    (timeout / 4).min(MAX_QUEUE_WAIT)
 }

@@ -17,7 +17,9 @@ use ratelimit_core::types::{ReservationId, SlotSet, SlotTime, StateId};
 use tokio::sync::Semaphore;
 
 use crate::policy::registry::ActivePolicy;
-use crate::response::{CheckMode, CommitBarrier, CommitStatus, OUTAGE_RETRY_MS, PendingDecision};
+use crate::response::{
+    CheckMode, CommitBarrier, CommitStatus, FailsOpen, OUTAGE_RETRY_MS, PendingDecision,
+};
 use crate::state::quorum::CommitQuorum;
 use crate::state::state_store::{StateStore, StateUnavailable};
 use crate::storage::store::StoreOp;
@@ -61,7 +63,7 @@ impl ResolvedCheck<'_> {
     /// The barrier of a decision that has changed nothing.
     fn confirmation(&self, commit_seq: u64) -> CommitBarrier {
         CommitBarrier {
-            fails_open: self.policy.policy.fails_open(),
+            fails_open: FailsOpen::of(&self.policy.policy),
             ..CommitBarrier::confirmation(commit_seq, self.query.id.slot())
         }
     }
@@ -463,7 +465,7 @@ impl Checker {
         });
         if is_unconfirmed || would_grant {
             let reason = DegradedReason::NoQuorum;
-            return Some(self.degraded_check(check, reason, OUTAGE_RETRY_MS));
+            return Some(self.degraded_check(check, reason, self.quorum.retry_ms()));
         }
         Some(pending)
     }

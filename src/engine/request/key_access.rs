@@ -13,7 +13,7 @@ use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::types::{HumanDuration, KeyHash, Slot, SlotTime};
 
 use crate::request::check::{Checker, OnEvicted};
-use crate::response::{CommitBarrier, NO_QUORUM, OUTAGE_RETRY_MS};
+use crate::response::{CommitBarrier, FailsOpen, OUTAGE_RETRY_MS};
 use crate::state::quarantine::QuarantineManager;
 use crate::state::quorum::CommitQuorum;
 use crate::state::state_store::{StateStore, StateUnavailable};
@@ -112,7 +112,9 @@ impl KeyAccess {
             return Err(NotExecuted::Deferred);
         }
         if self.quorum.lacks_quorum(slot) {
-            return Err(NO_QUORUM.into());
+            let cause = Outage::NoQuorum;
+            let retry_ms = self.quorum.retry_ms();
+            return Err(WireError::CountsUnavailable { cause, retry_ms }.into());
         }
         if self.states.fail_stop().is_tripped() {
             return Err(WireError::StorageFailed.into());
@@ -330,7 +332,7 @@ impl KeyAccess {
             commit,
             durability: Durability::Fsync,
             slot: query.id.slot(),
-            fails_open: false,
+            fails_open: FailsOpen::Never,
         });
         Ok((replaced, barrier))
     }

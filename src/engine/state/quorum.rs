@@ -6,10 +6,11 @@ use std::fmt::Debug;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::future::BoxFuture;
+use ratelimit_core::protocol::error::LASTING_OUTAGE_RETRY_MS;
 use ratelimit_core::protocol::provisional::NeededCommit;
 use ratelimit_core::types::{NodeId, Slot};
 
-use crate::response::{CommitBarrier, CommitStatus};
+use crate::response::{CommitBarrier, CommitStatus, OUTAGE_RETRY_MS};
 use crate::table::codec::CodecError;
 
 /// Ships commits to the other replicas and tracks when a quorum has them.
@@ -33,6 +34,25 @@ pub trait CommitQuorum: Any + Debug + Send + Sync {
     /// Whether `slot` has been without a quorum for longer than the grace period. Nothing may be
     /// granted in such a slot.
     fn lacks_quorum(&self, slot: Slot) -> bool;
+
+    /// Whether this node has had slots without a quorum for longer than a failover takes.
+    fn is_outage_lasting(&self) -> bool {
+        false
+    }
+
+    /// The retry hint for a request whose slot [lacks a quorum](Self::lacks_quorum).
+    fn retry_ms(&self) -> u64 {
+        if self.is_outage_lasting() {
+            LASTING_OUTAGE_RETRY_MS
+        } else {
+            OUTAGE_RETRY_MS
+        }
+    }
+
+    /// Whether `barrier` cannot reach a quorum without a replica whose syncs have stalled.
+    fn is_stalled(&self, _barrier: CommitBarrier) -> bool {
+        false
+    }
 
     /// The tasks that wait for an fsync. While there are any, replicas must sync each commit.
     fn sync_demand(&self) -> &SyncDemand;

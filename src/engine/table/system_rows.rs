@@ -10,7 +10,7 @@ use ratelimit_core::types::{Epoch, Slot, StateId};
 use super::commit::CommitSequencer;
 use super::quarantines::Quarantines;
 use super::stripes::Stripes;
-use crate::response::CommitBarrier;
+use crate::response::{CommitBarrier, FailsOpen};
 
 /// The maximum size of a system row's value.
 pub const MAX_SYSTEM_VALUE_BYTES: usize = 32 << 10;
@@ -79,7 +79,7 @@ impl<'a> SystemRows<'a> {
             commit: self.commits.register_change(stripe.index()),
             durability: Durability::Fsync,
             slot,
-            fails_open: false,
+            fails_open: FailsOpen::Never,
         })
     }
 }

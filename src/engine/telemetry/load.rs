@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ratelimit_core::types::MonoTime;
 
-/// A node still counts as overloaded or busy for this long afterwards, because the checks that it has
+/// A node still counts as overloaded for this long afterwards, because the checks that it has
 /// admitted may still time out.
 const MEMORY: Duration = Duration::from_secs(1);
 
@@ -15,7 +15,6 @@ const MEMORY: Duration = Duration::from_secs(1);
 pub struct LoadMeter {
     offered: AtomicUsize,
     overloaded_until_ns: AtomicU64,
-    busy_until_ns: AtomicU64,
 }
 
 impl LoadMeter {
@@ -39,19 +38,5 @@ impl LoadMeter {
     /// Whether a worker has shed checks within the last second.
     pub fn is_overloaded(&self, now: MonoTime) -> bool {
         now.as_ns() < self.overloaded_until_ns.load(Ordering::Relaxed)
-    }
-
-    /// Records that a worker's checks have had to wait long for the CPU.
-    pub fn record_busy(&self, now: MonoTime) {
-        let until = now.plus(MEMORY);
-        self.busy_until_ns.store(until.as_ns(), Ordering::Relaxed);
-    }
-
-    /// Whether a worker has shed checks, or has had no time to spare, within the last second.
-    ///
-    /// Checks can time out without any being shed: if every round takes 80 ms, a commit that needs
-    /// a dozen rounds to get through the queues of two nodes takes a second.
-    pub fn is_busy(&self, now: MonoTime) -> bool {
-        self.is_overloaded(now) || now.as_ns() < self.busy_until_ns.load(Ordering::Relaxed)
     }
 }

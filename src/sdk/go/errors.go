@@ -96,6 +96,7 @@ type Error struct {
 	cause              error
 	wasNotSent         bool   // there was no connection
 	isTransportFailure bool   // refused, lost or timed out, or a proxy's report of that
+	isLasting          bool   // the node expects no failover to end this outage
 	recordInBreaker    func() // counts a transport failure, only once for all calls of a batch
 }
 
@@ -189,6 +190,7 @@ type problem struct {
 	Detail         string       `json:"detail"`
 	MayHaveCounted bool         `json:"may_have_counted"`
 	RetryAfter     milliseconds `json:"retry_after_ms"`
+	Lasting        bool         `json:"lasting"`
 	Errors         []struct {
 		Line, Column  int
 		Message, Hint string
@@ -210,6 +212,7 @@ func (p *problem) toError() *Error {
 	switch {
 	case p.Status >= http.StatusInternalServerError, p.Status == http.StatusRequestTimeout:
 		e.kind = ErrUnavailable
+		e.isLasting = p.Lasting
 	case p.Status == http.StatusUnauthorized, p.Status == http.StatusForbidden:
 		e.kind = ErrUnauthorized
 	case p.Code == "unknown-reservation":

@@ -19,19 +19,23 @@ const (
 //	failure                           retry
 //	not sent                          until the deadline
 //	may have been counted             at most twice, and never if atMostOnce
+//	a lasting outage                  once at each other endpoint, since the node may be cut off
 //	any other outage                  up to five requests in total
 //	a certificate was rejected        once at each other endpoint
 //	anything else                     never
 //
 // A retry follows a backoff, unless the failure was about one endpoint and another is left to try.
+// A lone endpoint may be a load balancer, so a lasting outage there gets five requests, all at once.
 // A waiter outlasts an outage: these bounds and its timeout count only from the end of its wait.
 // A bug in a node ("internal") is no outage, so maxResends of those bounds the whole call.
 type retries struct {
-	atMostOnce bool
+	atMostOnce     bool
+	hasOneEndpoint bool
 
 	failure        *Error // the one to report
 	mayHaveCounted bool   // by any request, even of an earlier budget
 	internalErrors int    // likewise of all budgets
+	isLasting      bool   // a node has reported a lasting outage
 	requests       int
 	maybeCounted   int         // requests that may have been counted
 	tried          []*endpoint // since the last backoff
@@ -53,7 +57,9 @@ func (r *retries) record(e *endpoint, failure *Error) {
 	if failure.Code == "internal" {
 		r.internalErrors++
 	}
-	if retryAt := time.Now().Add(failure.RetryAfter); retryAt.After(r.notBefore) {
+	if failure.isLasting {
+		r.isLasting = true
+	} else if retryAt := time.Now().Add(failure.RetryAfter); retryAt.After(r.notBefore) {
 		r.notBefore = retryAt
 	}
 	if failure.recordInBreaker != nil && !slices.Contains(r.recorded, e) {
@@ -74,6 +80,7 @@ func (r *retries) record(e *endpoint, failure *Error) {
 func (r *retries) renewBudget(wasQueued bool) {
 	r.requests = 0
 	r.maybeCounted = 0
+	r.isLasting = false
 	if wasQueued {
 		r.backoff = 0
 	}
@@ -86,12 +93,14 @@ func (r *retries) isPersistent() bool { return r.backoff == maxBackoff }
 func (r *retries) delay(latest *Error, next *endpoint) (time.Duration, bool) {
 	isRetryable := latest.wasNotSent || latest.kind == ErrUnavailable
 	isExhausted := r.requests >= maxRequests || r.maybeCounted > maxResends || (r.atMostOnce && r.maybeCounted > 0)
-	isAboutEndpoint := latest.wasNotSent || latest.isTransportFailure || latest.Code == "unavailable"
+	isAboutEndpoint := latest.wasNotSent || latest.isTransportFailure || latest.isLasting || latest.Code == "unavailable"
 	switch {
 	case !isRetryable, isExhausted, r.internalErrors > maxResends:
 		return 0, false
 	case isAboutEndpoint && !slices.Contains(r.tried, next):
 		return 0, true
+	case r.isLasting && slices.Contains(r.tried, next):
+		return 0, r.hasOneEndpoint && latest.isLasting
 	case r.failure.kind == ErrUnauthorized:
 		return 0, false
 	}

@@ -125,7 +125,7 @@ func (t *transport) retry(ctx context.Context, options callOptions, attempt func
 	// An attempt in the last moment would time out even at a healthy endpoint, and count against it.
 	minAttempt := timeout / 10
 
-	history := retries{atMostOnce: options.atMostOnce}
+	history := retries{atMostOnce: options.atMostOnce, hasOneEndpoint: len(t.balancer.endpoints) == 1}
 	e := t.balancer.first()
 	for {
 		started := time.Now()

@@ -34,6 +34,7 @@
 
 use std::time::Duration;
 
+use ratelimit_core::api::DEFAULT_TIMEOUT;
 use ratelimit_core::types::{MonoTime, has_room, max_queue_wait};
 
 /// The marker is queued only after this many checks, so that light traffic rarely pays for it.
@@ -42,6 +43,10 @@ const UNTIMED_CHECKS: usize = 64;
 /// The delay that a budget aims at. It is a small part of a timeout, because a check passes through
 /// the queues of three nodes, and through some of them several times.
 const TARGET: Duration = Duration::from_millis(100);
+const _: () = assert!(
+    12 * TARGET.as_millis() <= DEFAULT_TIMEOUT.as_millis() / 2,
+    "G14: an admitted check gets through a dozen queues within an SDK's first attempt"
+);
 
 /// A round with a longer delay is *slow*. A worker that has time to spare needs far less.
 const SLOW_ROUND: Duration = Duration::from_millis(25);
@@ -129,8 +134,6 @@ pub(crate) struct LoadShedder {
     previous_delay: Duration,
     /// The checks that would have met the target in the previous round.
     previous_capacity: usize,
-    /// Whether the latest two rounds were [slow](SLOW_ROUND).
-    is_busy: bool,
     budget: Option<Budget>,
 }
 
@@ -206,7 +209,6 @@ impl LoadShedder {
             round: Round::default(),
             previous_delay: Duration::ZERO,
             previous_capacity: 0,
-            is_busy: false,
             budget: None,
         }
     }
@@ -220,12 +222,6 @@ impl LoadShedder {
     /// Whether the round waits for its marker, which must then call [`end_round`](Self::end_round).
     pub(crate) const fn awaits_marker(&self) -> bool {
         self.round.since_marker.is_some()
-    }
-
-    /// Whether the worker has no time to spare, although its delay may be below the target. It takes
-    /// two slow rounds in a row, because one may be due to a pause.
-    pub(crate) const fn is_busy(&self) -> bool {
-        self.is_busy
     }
 
     /// Returns whether the checks may start.
@@ -272,7 +268,6 @@ impl LoadShedder {
         if let Some(checks) = self.next_budget(&round, delay) {
             self.budget = Some(Budget::new(checks, &round, now));
         }
-        self.is_busy = delay > SLOW_ROUND && self.previous_delay > SLOW_ROUND;
         self.previous_delay = delay;
         self.previous_capacity = scale(round.admitted(), delay);
         round.offered()
@@ -424,19 +419,6 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_is_busy_before_anything_is_refused() {
-        let mut worker = Worker::default();
-        worker.run(1, CAPACITY / 2, &[Priority::New]);
-        assert!(!worker.shedder.is_busy());
-
-        // At exactly the capacity, this backlog neither grows nor shrinks.
-        worker.last_round = Duration::from_millis(60);
-        let counts = worker.run(1, CAPACITY, &[Priority::New]);
-        assert_eq!(counts[Priority::New as usize].refused, 0);
-        assert!(worker.shedder.is_busy());
-    }
-
-    #[test]
     fn slow_writes_are_not_load_but_a_flood_beside_them_is() {
         for write_ms in [20, 40, 150] {
             let mut worker = Worker {
@@ -445,7 +427,6 @@ mod tests {
             };
             let [_, new, _] = worker.run(5, CAPACITY / 10, &[Priority::New]);
             assert_eq!(new.refused, 0, "{write_ms} ms");
-            assert!(!worker.shedder.is_busy(), "{write_ms} ms");
 
             let [_, new, _] = worker.run(5, 2 * CAPACITY, &[Priority::New]);
             assert!(new.refused > 0, "{write_ms} ms");

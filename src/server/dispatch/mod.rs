@@ -188,9 +188,16 @@ impl Dispatcher {
         self.inner.shedding.is_hot(check)
     }
 
-    /// Whether the node's load explains why a request takes so long.
-    pub(crate) fn is_busy(&self) -> bool {
-        self.backend().grants().is_busy()
+    /// Whether the node has shed checks within the last second.
+    pub(crate) fn is_overloaded(&self) -> bool {
+        let engine = self.backend().engine();
+        engine.enter(|it| it.load().is_overloaded(self.now()))
+    }
+
+    /// Whether the disk has stalled, so that nothing can be granted.
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        let engine = self.backend().engine();
+        engine.enter(|it| it.committer().disk_blocks_grants())
     }
 
     /// Returns the results of `checks` that were not admitted because of `error`.

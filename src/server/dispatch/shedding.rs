@@ -13,7 +13,7 @@ use ratelimit_core::protocol::client::CheckRequest;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::runtime::simulation::{self, AdmissionEvent};
-use ratelimit_core::types::MonoTime;
+use ratelimit_core::types::{MAX_QUEUE_WAIT, MonoTime};
 use ratelimit_engine::Engine;
 use ratelimit_engine::storage::time_in_writes;
 use tokio::sync::Notify;
@@ -27,7 +27,14 @@ use crate::admission::shedder::{Arrival, LoadShedder, Priority};
 /// Clients give up a call if they are asked to wait beyond its timeout. So with the default timeout,
 /// no call is sent twice, and retries add nothing to a flood.
 const RETRY_MS: u32 = 3000;
-const _: () = assert!(RETRY_MS as u128 >= DEFAULT_TIMEOUT.as_millis());
+const _: () = assert!(
+    RETRY_MS as u128 >= DEFAULT_TIMEOUT.as_millis(),
+    "G14: a client does not retry a check that was shed"
+);
+const _: () = assert!(
+    RETRY_MS as u128 > MAX_QUEUE_WAIT.as_millis(),
+    "G14: nor does a node that has forwarded it"
+);
 
 /// The error for a check that is shed.
 pub(super) const SHED: WireError = WireError::Overloaded { retry_ms: RETRY_MS };
@@ -95,14 +102,8 @@ impl Shedding {
     }
 
     fn end_round(&self, shedder: &mut LoadShedder) {
-        let now = (self.clock)();
-        let checks = shedder.end_round(now);
-        self.engine.enter(|engine| {
-            engine.load().record_offered(checks);
-            if shedder.is_busy() {
-                engine.load().record_busy(now);
-            }
-        });
+        let checks = shedder.end_round((self.clock)());
+        self.engine.enter(|it| it.load().record_offered(checks));
     }
 
     /// Offers `checks` to the current worker, and returns those that it refuses, in order. `terms`

@@ -406,6 +406,10 @@ pub(crate) struct ProblemBody<T> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u64")]
     pub(crate) retry_after_ms: Option<u64>,
+    /// Set if the node expects no failover to end this outage. Do not wait to retry, but try each
+    /// other node once, because this one may be cut off.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) lasting: bool,
     /// Further members, which depend on the problem.
     #[serde(flatten)]
     #[schemars(skip)]

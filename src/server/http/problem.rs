@@ -149,6 +149,7 @@ impl Problem {
                 Self::ResponseLost | Self::StorageFailed | Self::Internal
             ),
             retry_after_ms: (self == Self::Unavailable).then_some(UNAVAILABLE_RETRY_MS),
+            is_lasting: false,
             header: None,
         }
     }
@@ -198,6 +199,7 @@ pub(super) struct ApiError {
     status: StatusCode,
     may_have_counted: bool,
     retry_after_ms: Option<u64>,
+    is_lasting: bool,
     header: Option<(HeaderName, &'static str)>,
 }
 
@@ -266,6 +268,7 @@ impl ApiError {
             retry_after_ms: self
                 .retry_after_ms
                 .filter(|_| self.problem != Problem::Denied),
+            lasting: self.is_lasting,
             extensions,
         }
     }
@@ -310,7 +313,10 @@ impl From<CallError> for ApiError {
 
 impl From<WireError> for ApiError {
     fn from(error: WireError) -> Self {
-        let api_error = Problem::from(&error).with_detail(error.to_string());
+        let api_error = Self {
+            is_lasting: error.is_lasting_outage(),
+            ..Problem::from(&error).with_detail(error.to_string())
+        };
         match error.retry_after_ms() {
             Some(ms) => api_error.with_retry_after(ms),
             None => api_error,

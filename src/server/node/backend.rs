@@ -192,8 +192,8 @@ impl GrantTracker for Guarded<Engine> {
         self.enter(|engine| engine.commits_needed_from(replica, barriers))
     }
 
-    fn is_busy(&self) -> bool {
-        self.enter(|engine| engine.is_busy())
+    fn is_stalled(&self, barrier: CommitBarrier) -> bool {
+        self.enter(|engine| engine.is_stalled(barrier))
     }
 
     fn record_replaced_grant(&self, failed_open: bool) {

@@ -233,7 +233,7 @@ impl RequestBatch<'_> {
 
     /// The error for a request whose deadline has passed before it was read.
     fn too_late(&self) -> WireError {
-        if self.dispatcher.is_busy() {
+        if self.dispatcher.is_overloaded() {
             self.dispatcher.reject_overloaded()
         } else {
             WireError::DeadlineExceeded

@@ -331,7 +331,10 @@ impl QuicFrontend {
         };
         let first = Some(peer.stream);
         let streams = self.serve_streams(connection, caller, kind, first, &self.shutdown);
-        with_ping_replies(connection, || true, streams).await
+        // A stream that waits for a hung write answers nothing. Unanswered pings tell the peer that
+        // this is an outage.
+        let is_healthy = || !self.dispatcher.is_disk_stalled();
+        with_ping_replies(connection, is_healthy, streams).await
     }
 
     /// Waits for the hello on the first stream and replies to it.

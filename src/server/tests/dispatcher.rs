@@ -97,14 +97,19 @@ async fn a_grant_that_is_not_durable_is_degraded_if_its_policy_fails_open() {
     backend.fail_open("open");
     let checks = [single_check("open", "k")];
     backend.in_doubt_slots.lock().insert(0);
-    // The fsync is too slow, the disk fails, and the quorum is lost.
-    for (synced, failed) in [(0, false), (0, true), (1, false)] {
+    // The disk fails, and the quorum is lost.
+    for (synced, failed) in [(0, true), (1, false)] {
         backend.update_progress(|progress| (progress.synced, progress.failed) = (synced, failed));
         let results = dispatcher.decide(&checks, CheckMode::Consume, Duration::from_millis(5));
         let decision = results.await.remove(0).unwrap().decision(1);
         assert!(decision.allowed && decision.is_degraded() && decision.grant.is_none());
     }
     assert_eq!(*backend.late_errors.lock(), 0);
+
+    // An fsync that is merely late is no outage.
+    backend.update_progress(|progress| progress.synced = 0);
+    let results = dispatcher.decide(&checks, CheckMode::Consume, Duration::from_millis(5));
+    assert_eq!(results.await, [Err(WireError::ResponseLost)]);
 }
 
 #[tokio::test]

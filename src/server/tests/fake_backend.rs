@@ -25,8 +25,9 @@ use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::types::{NodeId, RefundTag, SLOT_COUNT, Slot};
 use ratelimit_engine::test_util::{open_engine, options};
 use ratelimit_engine::{
-    CheckMode, CheckResult, CommitBarrier, CommitStatus, Engine, GrantTracker, NoRoom, NodeRole,
-    OWNER_UNREACHABLE, OnEvicted, PendingDecision, PendingResponse, WaitPermit, WaitQueues,
+    CheckMode, CheckResult, CommitBarrier, CommitStatus, Engine, FailsOpen, GrantTracker, NoRoom,
+    NodeRole, OWNER_UNREACHABLE, OnEvicted, PendingDecision, PendingResponse, WaitPermit,
+    WaitQueues,
 };
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
@@ -359,7 +360,11 @@ impl FakeBackend {
             commit,
             durability,
             slot: self.slot_of(target.key),
-            fails_open: self.fails_open(target),
+            fails_open: if self.fails_open(target) {
+                FailsOpen::InOutage
+            } else {
+                FailsOpen::Never
+            },
         })
     }
 

@@ -1,20 +1,24 @@
-//! What HTTP callers see while an owner is paused, killed or partitioned.
+//! What callers see while an owner is slow, paused, killed or partitioned, or a disk hangs.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::eventually_async;
-use crate::support::Cluster;
 use crate::support::http::{Connection, Reply, get};
+use crate::support::{Cluster, HANG_TIMEOUT, Machine};
 
 const POLICIES: &str = "\
 [policy.closed]
 limit = \"5/hour\"
 [policy.open]
 limit = \"5/hour\"
+on_failure = \"allow\"
+[policy.plenty]
+limit = \"1000000/hour\"
+durability = \"fsync\"
 on_failure = \"allow\"
 ";
 
@@ -42,6 +46,80 @@ fn is_degraded_grant(reply: &Reply) -> bool {
 
 fn is_outage(reply: &Reply, code: &str) -> bool {
     reply.status == 503 && reply.json()["code"] == code
+}
+
+fn has_timed_out(reply: &Reply) -> bool {
+    is_outage(reply, "counts-unavailable") || is_outage(reply, "response-lost")
+}
+
+/// Returns how often the checks of `keys` are degraded. Each gets a new connection and `timeout_ms`.
+async fn count_degraded(node: SocketAddr, keys: &[String], timeout_ms: u32) -> usize {
+    let replies = join_all(
+        keys.iter()
+            .map(|key| check(node, "plenty", key, timeout_ms)),
+    )
+    .await;
+    replies.iter().filter(|it| is_degraded_grant(it)).count()
+}
+
+/// Waits until all checks of `keys` are degraded.
+async fn wait_until_failing_open(node: SocketAddr, keys: &[String]) {
+    let failing_open = async { while count_degraded(node, keys, 500).await < keys.len() {} };
+    timeout(HANG_TIMEOUT, failing_open).await.unwrap();
+}
+
+/// Restarts a node on a machine whose disk can hang.
+async fn move_to_a_machine(cluster: &mut Cluster, index: usize) -> Machine {
+    let machine = Machine::new();
+    cluster.kill(index);
+    cluster.restart_on(index, &machine);
+    cluster.wait_balanced().await;
+    machine
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn a_timeout_does_not_fail_open_until_the_owners_disk_has_stalled() {
+    let mut cluster = Cluster::start(2, POLICIES).await;
+    let machine = move_to_a_machine(&mut cluster, 1).await;
+    let node = cluster.http(0);
+    let keys = remote_keys(node).await;
+
+    // The first check times out long before a sync counts as stalled.
+    machine.hang_syncs();
+    for node in [node, cluster.http(1)] {
+        let reply = check(node, "plenty", &keys[0], 50).await;
+        assert!(has_timed_out(&reply), "{reply:?}");
+    }
+    wait_until_failing_open(node, &keys).await;
+    wait_until_failing_open(cluster.http(1), &keys).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn the_keys_of_an_only_replica_whose_writes_hang_fail_open() {
+    let mut cluster = Cluster::start(2, POLICIES).await;
+    let machine = move_to_a_machine(&mut cluster, 1).await;
+    let keys = remote_keys(cluster.http(0)).await;
+    machine.hang();
+    // A new connection to the hung node must not end that.
+    for _ in 0..5 {
+        wait_until_failing_open(cluster.http(0), &keys).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn checks_fail_open_while_the_only_other_replica_completes_no_sync() {
+    let mut cluster = Cluster::start_replicated(3, 3, POLICIES).await;
+    cluster.wait_in_sync().await;
+    let machine = move_to_a_machine(&mut cluster, 1).await;
+    cluster.wait_in_sync().await;
+    cluster.kill(2);
+    cluster.wait_balanced().await;
+    machine.hang_syncs();
+    let keys: Vec<String> = (0..30).map(|n| format!("key-{n}")).collect();
+    wait_until_failing_open(cluster.http(0), &keys).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -99,13 +177,11 @@ async fn checks_at_a_survivor_wait_for_the_failover_and_are_never_denied() {
         let (patient, hasty, open) = call.await.unwrap();
         assert_eq!(patient.status, 200, "{patient:?}");
         assert!(!is_degraded_grant(&patient), "{patient:?}");
-        assert_eq!(open.status, 200, "{open:?}");
-        if hasty.status != 200 {
-            let is_outage =
-                is_outage(&hasty, "counts-unavailable") || is_outage(&hasty, "response-lost");
-            assert!(is_outage, "{hasty:?}");
-            outages += 1;
+        // Until a ping has gone unanswered, a timeout is an error under either policy.
+        for reply in [&hasty, &open] {
+            assert!(reply.status == 200 || has_timed_out(reply), "{reply:?}");
         }
+        outages += usize::from(hasty.status != 200);
     }
     assert!(outages > 0, "no check met the dead owner");
 }
@@ -126,6 +202,17 @@ async fn a_partitioned_node_is_unavailable_and_not_ready_until_it_is_reconnected
     for reply in join_all(keys.iter().map(|key| check(node, "open", key, 250))).await {
         assert!(is_degraded_grant(&reply), "{reply:?}");
     }
+    eventually_async("it tells callers not to wait for any key", || {
+        let reply = |key| {
+            get(
+                node,
+                &format!("/v1/check/closed?key={key}&timeout_ms=250"),
+                &[],
+            )
+        };
+        keys.iter().all(|key| reply(key).json()["lasting"] == true)
+    })
+    .await;
     for index in [0, 1] {
         cluster.node(index).log().wait_for("node is down").unwrap();
         assert_eq!(readiness(index), 200, "the majority stays ready");

@@ -415,6 +415,15 @@ impl CommitQuorum for Replicator {
         self.any_slot_without_quorum() && self.without_quorum.contains(slot)
     }
 
+    fn is_outage_lasting(&self) -> bool {
+        self.state.lock().tracker.is_outage_lasting()
+    }
+
+    fn is_stalled(&self, barrier: CommitBarrier) -> bool {
+        barrier.level() == DurabilityLevel::Synced
+            && self.state.lock().tracker.has_stalled_syncs(barrier.slot)
+    }
+
     fn sync_demand(&self) -> &SyncDemand {
         &self.sync_demand
     }

@@ -36,6 +36,9 @@ use super::watermarks::Watermarks;
 /// replica that only has to adopt a new epoch, or to reconnect, is back sooner.
 const GRACE_PERIOD: Duration = Duration::from_millis(500);
 
+/// An outage that has lasted for this many ticks, which is three seconds or more, is no mere failover.
+const LASTING_OUTAGE_TICKS: u32 = 60;
+
 /// A replica or learner of a served slot.
 #[derive(Debug, Clone, Copy)]
 struct TrackedFollower {
@@ -161,6 +164,8 @@ pub(crate) struct QuorumTracker {
     in_grace: SlotSet,
     /// Slots in [`QuorumState::NoQuorum`].
     without_quorum: SlotSet,
+    /// For how long `without_quorum` has not been empty.
+    outage_ticks: u32,
     /// Per slot, the commits up to which everything counts as in doubt, because an epoch ended
     /// before all of its commits were on a quorum. Kept for the lifetime of the process, because a
     /// paused process may examine a response long after it was decided.
@@ -181,6 +186,7 @@ impl QuorumTracker {
             peers: PeerTable::default(),
             in_grace: SlotSet::EMPTY,
             without_quorum: SlotSet::EMPTY,
+            outage_ticks: 0,
             in_doubt: SlotArray::default(),
             has_changed: false,
             reports: PendingReports::default(),
@@ -342,6 +348,12 @@ impl QuorumTracker {
                 self.set_state(slot, QuorumState::NoQuorum);
             }
         }
+        self.outage_ticks = if self.without_quorum.is_empty() {
+            0
+        } else {
+            self.outage_ticks.saturating_add(1)
+        };
+        self.peers.tick();
     }
 
     // Commits.
@@ -577,6 +589,20 @@ impl QuorumTracker {
             QuorumState::Healthy | QuorumState::Grace { .. } => CommitStatus::Pending,
             QuorumState::NoQuorum => CommitStatus::InDoubt,
         }
+    }
+
+    /// Whether some slot has been without a quorum for longer than a failover takes.
+    pub(crate) const fn is_outage_lasting(&self) -> bool {
+        self.outage_ticks >= LASTING_OUTAGE_TICKS
+    }
+
+    /// Whether too few of the slot's replicas still complete their syncs for a quorum.
+    pub(crate) fn has_stalled_syncs(&self, slot: Slot) -> bool {
+        self.slots[slot].as_ref().is_some_and(|served| {
+            let is_syncing = |&peer: &PeerIndex| !self.peers[peer].has_stalled_sync();
+            served.state == QuorumState::Healthy
+                && served.voters().filter(is_syncing).count() < served.acks_needed
+        })
     }
 
     /// The position that `node` has to store to put the slot's pending commit `seq` on a quorum

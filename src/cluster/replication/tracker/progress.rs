@@ -24,6 +24,10 @@ const MAX_UNSYNCED: usize = 1 << 16;
 /// With this many unsynced commits, a sync is requested even if no caller is waiting for one.
 const SYNC_REQUEST_THRESHOLD: usize = MAX_UNSYNCED / 2;
 
+/// A peer that completes no requested sync for this many ticks, which is three seconds or more, has
+/// a stalled disk. Ticks are counted, not time, so that this node's own pauses blame no peer.
+const STALLED_SYNC_TICKS: u32 = 60;
+
 /// A request that a peer sync its WAL up to commit `through`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SyncRequest {
@@ -81,6 +85,8 @@ pub(super) struct PeerProgress {
     acked: usize,
     stream: StreamProgress,
     sync_requested: u64,
+    /// For how long a requested sync has been outstanding while none has completed.
+    ticks_without_sync: u32,
     /// In-sync reports that arrived for an epoch before this node began to serve it.
     early_reports: BTreeMap<Slot, Position>,
 }
@@ -94,6 +100,7 @@ impl PeerProgress {
             acked: 0,
             stream: StreamProgress::START,
             sync_requested: 0,
+            ticks_without_sync: 0,
             early_reports: BTreeMap::new(),
         }
     }
@@ -173,11 +180,22 @@ impl PeerProgress {
         let newly_synced = self.unsynced_through(through);
         self.unsynced.drain(..newly_synced);
         self.acked -= newly_synced;
+        self.ticks_without_sync = 0;
         self.stream.advance_to(StreamProgress {
             synced: through,
             ..self.stream
         });
         Ok(())
+    }
+
+    const fn tick(&mut self) {
+        if self.stream.synced < self.sync_requested {
+            self.ticks_without_sync = self.ticks_without_sync.saturating_add(1);
+        }
+    }
+
+    pub(super) const fn has_stalled_sync(&self) -> bool {
+        self.ticks_without_sync >= STALLED_SYNC_TICKS
     }
 
     /// Returns a sync request if one is due. Each commit is requested at most once.
@@ -233,6 +251,10 @@ pub(super) struct PeerTable {
 }
 
 impl PeerTable {
+    pub(super) fn tick(&mut self) {
+        self.peers.iter_mut().for_each(PeerProgress::tick);
+    }
+
     pub(super) fn get_or_insert(&mut self, node: NodeId) -> PeerIndex {
         *self.by_node.entry(node).or_insert_with(|| {
             self.peers.push(PeerProgress::new(node));

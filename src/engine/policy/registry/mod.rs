@@ -17,7 +17,7 @@ use ratelimit_core::types::{KeyHash, RawKeyHash, Slot};
 
 use crate::clock::boot_now_ms;
 use crate::policy::credentials::CredentialPolicies;
-use crate::response::CommitBarrier;
+use crate::response::{CommitBarrier, FailsOpen};
 use crate::telemetry::metrics::{PolicyCounters, PolicyMetrics};
 
 /// The metric label that all inline policies share. It is not a valid policy name.
@@ -125,7 +125,7 @@ impl ActivePolicy {
             commit: commit_seq,
             durability: durability.max(Durability::Process),
             slot,
-            fails_open: self.policy.fails_open(),
+            fails_open: FailsOpen::of(&self.policy),
         }
     }
 }

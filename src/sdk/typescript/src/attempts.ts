@@ -5,13 +5,21 @@
 // | not sent              | until the deadline | once every endpoint has failed             |
 // | may have been counted | 2, if repeatable   | likewise, or always if a node reported it  |
 // | 503 `unavailable`     | 4                  | once every endpoint has failed             |
+// | a lasting outage      | each endpoint once | none                                       |
 // | any other 503         | 4                  | always                                     |
 // | TLS handshake         | each endpoint once | none                                       |
 //
+// A lone endpoint may be a load balancer, so a lasting outage there gets 4 retries, all at once.
 // A waiter outlasts an outage: these bounds and its timeout count only from the end of its wait.
 // A bug in a node (`internal`) is no outage, so `MAX_RESENDS` of those bounds the whole call.
 
-import { outageError, TransportError, UnauthorizedError, UnavailableError } from "./errors.js";
+import {
+  LastingOutageError,
+  outageError,
+  TransportError,
+  UnauthorizedError,
+  UnavailableError,
+} from "./errors.js";
 
 /** The largest `wait_ms` and `waited_ms` that a node accepts: a day. */
 export const MAX_WAIT_MS = 86_400_000;
@@ -135,7 +143,7 @@ export class Attempts {
   }
 
   /** Returns the milliseconds to wait before an attempt at `url`, or `undefined` to give up. */
-  delayBefore(url: URL, isRepeatable: boolean): number | undefined {
+  delayBefore(url: URL, isRepeatable: boolean, isLone: boolean): number | undefined {
     const last = this.#failures.at(-1)?.error;
     if (!last) return 0;
     if (this.#internalErrors > MAX_RESENDS) return undefined;
@@ -148,8 +156,12 @@ export class Attempts {
 
     const isUntried = !this.hasTried(url);
     if (!(last instanceof UnavailableError)) return isUntried ? 0 : undefined;
+    const isLasting = last instanceof LastingOutageError;
     const concernsOneNode = last instanceof TransportError || last.code === "unavailable";
-    if (concernsOneNode && isUntried) return 0;
+    if ((concernsOneNode || isLasting) && isUntried) return 0;
+    if (!isUntried && errors.some((error) => error instanceof LastingOutageError)) {
+      return isLone && isLasting ? 0 : undefined;
+    }
     const round = this.#failures.slice(this.#roundStart);
     if (!wasSent(last) && round.every((failure) => failure.url !== url)) return 0;
 

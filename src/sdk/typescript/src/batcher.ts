@@ -1,7 +1,7 @@
 import { atEndOfTurn, IS_REQUEST_SCOPED } from "#runtime";
 import { Attempts } from "./attempts.js";
 import type { Endpoints } from "./endpoints.js";
-import { UnavailableError } from "./errors.js";
+import { LastingOutageError, UnavailableError } from "./errors.js";
 import {
   type CheckResult,
   decodeBody,
@@ -217,7 +217,8 @@ function settleCalls(calls: Call[], response: HttpResponse): Iterable<FailedCall
       call.reject(error);
     } else if (call.batch.has(call)) {
       const retryStep = Math.ceil(error.retryAfterMs / RETRY_TIME_STEP_MS);
-      const kind = `${error.code} ${error.mayHaveCounted} ${retryStep}`;
+      const isLasting = error instanceof LastingOutageError;
+      const kind = `${error.code} ${error.mayHaveCounted} ${retryStep} ${isLasting}`;
       const group = groups.get(kind) ?? { batch: new Set<Call>(), error };
       if (error.retryAfterMs > group.error.retryAfterMs) group.error = error;
       group.batch.add(call);

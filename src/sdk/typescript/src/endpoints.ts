@@ -108,7 +108,7 @@ export class Endpoints {
         : this.#first(candidates);
       const { url } = endpoint;
 
-      const delayMs = attempts.delayBefore(url, !atMostOnce);
+      const delayMs = attempts.delayBefore(url, !atMostOnce, this.#all.length === 1);
       if (delayMs === undefined) break;
       if (delayMs > 0) await sleep(delayMs, signal);
       signal?.throwIfAborted();

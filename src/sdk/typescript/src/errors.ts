@@ -143,6 +143,9 @@ export class UnavailableError extends RateLimiterError {
   }
 }
 
+/** A node expects no failover to end its outage. Another node may succeed, if this one is cut off. */
+export class LastingOutageError extends UnavailableError {}
+
 /** One attempt got no response from a node. Only this opens a breaker, unless it `failsClosed`. */
 export class TransportError extends UnavailableError {
   readonly wasSent: boolean;

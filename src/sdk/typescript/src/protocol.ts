@@ -3,6 +3,7 @@
 
 import {
   InvalidRequestError,
+  LastingOutageError,
   PoliciesChangedError,
   ProtocolError,
   type RateLimiterError,
@@ -138,7 +139,8 @@ export function decodeProblem(problem: Json): RateLimiterError {
   if (status >= 500 || status === 408) {
     const retryAfterMs = problem.retry_after_ms ? field(problem, "retry_after_ms", "number") : 0;
     const failsClosed = !MAY_FAIL_OPEN.includes(code);
-    return new UnavailableError(message, { ...details, retryAfterMs, failsClosed });
+    const Outage = problem.lasting ? LastingOutageError : UnavailableError;
+    return new Outage(message, { ...details, retryAfterMs, failsClosed });
   }
   if (status === 401 || status === 403) return new UnauthorizedError(message, details);
   if (code === "unknown-reservation") return new UnknownReservationError(message, details);

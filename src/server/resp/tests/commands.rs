@@ -49,7 +49,7 @@ const EXCHANGES: &[(&str, &str)] = &[
     ("RATELIMIT process key", "*5\r\n:0\r\n:3\r\n:0\r\n:-1\r\n:0\r\n"),
     ("RATELIMIT degraded key",
         "-UNAVAILABLE the key's counts are unavailable: no owner of the key is reachable; \
-         try again in 200 ms\r\n"),
+         try again in 1 s\r\n"),
     ("RATELIMIT lost key",
         "-RESPONSELOST the response was lost; the request may have been carried out\r\n"),
     ("RATELIMIT failed-open key", "*5\r\n:0\r\n:3\r\n:0\r\n:-1\r\n:0\r\n"),

@@ -203,7 +203,7 @@ async fn the_refusal_of_an_owner_that_sheds_load_is_not_retried() {
 async fn only_a_request_that_has_failed_over_waits_for_a_quorum() {
     const NO_QUORUM: WireError = WireError::CountsUnavailable {
         cause: Outage::NoQuorum,
-        retry_ms: 1000,
+        retry_ms: 200,
     };
     static REQUESTS: AtomicUsize = AtomicUsize::new(0);
     // The response to the first request is lost.
@@ -256,6 +256,7 @@ async fn a_request_that_an_owner_answers_too_late_may_have_been_counted() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
     cluster.script("held", &Script::GrantAfterWrite);
     cluster.add_fail_open_policy("open");
+    cluster.add_shadow_policy("shadow");
     let one = cluster.node(1);
     // Establish the connection first.
     one.decide(&["20:a"], LONG, Hop::Client).await;
@@ -269,7 +270,9 @@ async fn a_request_that_an_owner_answers_too_late_may_have_been_counted() {
         tokio::task::yield_now().await;
     }
     // The owner's stream now waits for that commit, and answers nothing else.
-    let requests = [request("open", "20:c"), request("free", "20:d")];
+    // That is no outage, so only a policy in shadow mode allows the request.
+    let requests = [("shadow", "20:c"), ("open", "20:d"), ("free", "20:e")];
+    let requests = requests.map(|(policy, key)| request(policy, key));
     let timed_out = WireError::CountsUnavailable {
         cause: Outage::Timeout,
         retry_ms: 200,
@@ -279,7 +282,8 @@ async fn a_request_that_an_owner_answers_too_late_may_have_been_counted() {
         (CheckMode::Peek, Err(timed_out)),
     ] {
         let results = one.decide_all(&requests, mode, timeout, Hop::Client).await;
-        assert_eq!(results, [granted("20:c", WireSource::Degraded), closed]);
+        let shadow = granted("20:c", WireSource::Degraded);
+        assert_eq!(results, [shadow, closed.clone(), closed]);
     }
     let command = RequestBody::Reset {
         target: request("free", "20:b").target,

@@ -280,7 +280,11 @@ fn to_error(step: &Value) -> WireError {
             retry_ms: retry_ms.try_into().unwrap(),
         },
         "counts-unavailable" => WireError::CountsUnavailable {
-            cause: Outage::NoQuorum,
+            cause: if step["lasting"] == true {
+                Outage::NoQuorum
+            } else {
+                Outage::Quarantine
+            },
             retry_ms,
         },
         "key-overloaded" => WireError::KeyOverloaded {

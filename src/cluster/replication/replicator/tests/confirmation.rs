@@ -89,7 +89,7 @@ async fn an_isolated_owner_denies_nothing_because_of_its_unacknowledged_grants()
             .check_single(&CheckRequest::named("api", "key", 1), mode);
         pair.owner.committer().commit_all().await.unwrap();
         let barrier = CommitBarrier {
-            fails_open: true,
+            fails_open: ratelimit_engine::FailsOpen::InOutage,
             ..*pending.barrier().unwrap()
         };
         let on_failure_allow = PendingDecision::new(pending.unreleased(), Some(barrier));

@@ -143,7 +143,7 @@ fn barrier(commit: u64, slot_number: u16, durability: Durability) -> CommitBarri
         commit,
         durability,
         slot: slot(slot_number),
-        fails_open: false,
+        fails_open: ratelimit_engine::FailsOpen::Never,
     }
 }
 

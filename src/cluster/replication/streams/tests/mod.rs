@@ -305,7 +305,7 @@ impl TestNode {
                     commit,
                     durability,
                     slot,
-                    fails_open: false,
+                    fails_open: ratelimit_engine::FailsOpen::Never,
                 })
             });
         barriers.collect()

@@ -62,6 +62,9 @@ class Balancer:
         self._open_until: dict[Endpoint, float] = {}
         self._probes: dict[Endpoint, threading.Event] = {}  # The event stops the probes.
 
+    def has_one_endpoint(self) -> bool:
+        return len(self._endpoints) == 1
+
     def all_open(self) -> bool:
         return all(map(self._is_open, self._endpoints))
 

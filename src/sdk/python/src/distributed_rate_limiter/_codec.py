@@ -159,7 +159,10 @@ def _parse_problem(response: Response) -> RateLimiterError:
     retry_after = response.retry_after
     if "retry_after_ms" in problem:
         retry_after = problem["retry_after_ms"] / 1000
-    return kind(message, code, bool(problem["may_have_counted"]), retry_after)
+    result = kind(message, code, bool(problem["may_have_counted"]), retry_after)
+    if isinstance(result, UnavailableError):
+        result.is_lasting = bool(problem.get("lasting"))
+    return result
 
 
 def parse_result(response: Response, count: int) -> AtomicDecision:

@@ -61,6 +61,9 @@ class UnavailableError(RateLimiterError):
     `Options.on_unavailable` can turn this error into a decision.
     """
 
+    is_lasting = False
+    """Whether a node has said that it expects no failover to end the outage."""
+
 
 class InvalidRequestError(RateLimiterError):
     """The request was refused, for a reason other than a rate limit or an outage.

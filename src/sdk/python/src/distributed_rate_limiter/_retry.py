@@ -5,9 +5,11 @@
 | not sent              | at once; backs off when all were tried    | the deadline           |
 | may have been counted | likewise, if the request is repeatable    | `MAX_RESENDS`          |
 | 503 `unavailable`     | likewise, since it is about one node      | `MAX_REQUESTS`         |
+| a lasting outage      | at once: the node may be cut off          | once for each endpoint |
 | any other 503         | after the backoff and the retry time      | `MAX_REQUESTS`         |
 | TLS rejected          | at once: another certificate may be valid | once for each endpoint |
 
+A lone endpoint may be a load balancer, so a lasting outage there is bounded by `MAX_REQUESTS`.
 A waiter outlasts an outage: these bounds and its timeout count only from the end of its wait.
 A bug in a node (`internal`) is no outage, so `MAX_RESENDS` of those bounds the whole call.
 """
@@ -139,6 +141,7 @@ class _Retries:
         self._request = request
         self.internal_errors = 0
         self._may_have_counted = False
+        self._has_met_lasting_outage = False
         self._unreachable: set[Endpoint] = set()
         self._fail_closed: RateLimiterError | None = None
         self._backoff = INITIAL_BACKOFF
@@ -173,7 +176,7 @@ class _Retries:
         """Returns the next endpoint and the delay before it, or raises the call's error."""
         following = self._balancer.after(endpoint, avoid=self._round)
         if self._may_retry(error, following):
-            delay = self._delay(reply, error, following)
+            delay = 0 if _is_lasting(error) else self._delay(reply, error, following)
             if monotonic() + delay < last_start:
                 return following, delay
         raise self.final_error(error)
@@ -201,6 +204,8 @@ class _Retries:
             self.internal_errors += 1
         if not may_fail_open(error):
             self._fail_closed = error
+        if _is_lasting(error):
+            self._has_met_lasting_outage = True
 
         # A call counts once for each endpoint, so that it cannot open a breaker on its own.
         if is_transport_failure(reply) and endpoint not in self._unreachable:
@@ -221,13 +226,17 @@ class _Retries:
     def _may_retry(self, error: RateLimiterError, following: Endpoint) -> bool:
         if error.code == "tls-failed":
             return following not in self._tried
+        if self._has_met_lasting_outage and following in self._tried:
+            may_reach_another_node = self._balancer.has_one_endpoint() and _is_lasting(error)
+            if not may_reach_another_node:
+                return False
         max_resends = MAX_RESENDS if self._request.repeatable else 0
         within_bounds = self._requests < MAX_REQUESTS and self._maybe_counted <= max_resends
         return isinstance(error, UnavailableError) and within_bounds
 
     def _delay(self, reply: Reply, error: RateLimiterError, following: Endpoint) -> float:
         tried = self._tried if _was_sent(reply) else self._round
-        if _is_about_endpoint(reply, error) and following not in tried:
+        if (_is_about_endpoint(reply, error) or _is_lasting(error)) and following not in tried:
             return 0
         backoff = self._backoff * random.uniform(1, 1.5)
         self._backoff = min(2 * self._backoff, MAX_BACKOFF)
@@ -261,6 +270,10 @@ def _sleep(waiter: Request, duration: float, may_have_counted: bool) -> Operatio
 
 def _was_sent(reply: Reply) -> bool:
     return not isinstance(reply, AttemptFailed) or reply.sent
+
+
+def _is_lasting(error: RateLimiterError) -> bool:
+    return isinstance(error, UnavailableError) and error.is_lasting
 
 
 def _is_about_endpoint(reply: Reply, error: RateLimiterError) -> bool:
