@@ -27,6 +27,10 @@
 //! whenever a stored period ends. Each end lies at least half a period after the previous end, or at
 //! least 0.9 periods after the last grant before its period was added. So in the long run, two quotas
 //! take at least 0.9 periods.
+//!
+//! These rules protect the permits that a quota has granted. Usage that an admin has only
+//! [set](CalendarQuota::set_used), or that was counted in shadow mode, instead
+//! [moves to the new calendar](CalendarQuota::follow_calendar).
 
 use jiff::civil::Date;
 use jiff::{Timestamp, ToSpan};
@@ -40,6 +44,10 @@ use crate::slot_clock::real_to_slot_ms;
 
 /// A smaller difference between two clocks may be due to rounding.
 const MIN_CORRECTION_MS: u64 = 1000;
+
+/// How long before its period's `since` usage is dated if it was set, and not granted. A real grant
+/// is at most 1 ms before it, so the stored form needs no flag.
+const SET_USAGE_AGE_MS: u64 = 2;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct CalendarQuota {
@@ -114,6 +122,62 @@ impl CalendarQuota {
             return granted_at(self) > granted_at(other);
         }
         self.current.end_ms == other.current.end_ms && self.current.used > other.current.used
+    }
+
+    /// Replaces the usage. If that replaces any grants, the new number stands for them.
+    pub(crate) fn set_used(&mut self, used: u64, context: &LimitContext<'_>) {
+        let replaces_grants = self.has_grants() && self.used(context) > 0;
+        *self = Self::new(self.unit);
+        if used == 0 {
+            return;
+        }
+        self.count(used, context);
+        if !replaces_grants && let Some(last) = &mut self.last_grant {
+            last.at = context.now.minus_ms(SET_USAGE_AGE_MS);
+        }
+    }
+
+    /// False if all of the usage was set by an admin.
+    pub(crate) fn has_grants(&self) -> bool {
+        let is_set = |last: LastGrant| self.current.since.ms_since(last.at) == SET_USAGE_AGE_MS;
+        !self.last_grant.is_some_and(is_set)
+    }
+
+    /// Makes usage that was set count as granted.
+    pub(crate) fn treat_as_granted(&mut self) {
+        if !self.has_grants()
+            && let Some(last) = &mut self.last_grant
+        {
+            last.at = self.current.since;
+        }
+    }
+
+    /// Puts the usage into the period that it would be in if the key had always had its present
+    /// calendar. That can end it early, so it must hold no grants that the limit has to bound.
+    ///
+    /// For example, usage that was set on 5 January lasts until 1 February. Under the reset day 20,
+    /// it then lasts until 20 January.
+    pub(crate) fn follow_calendar(&mut self, context: &LimitContext<'_>) {
+        let (Some(time), Some(last)) = (&context.calendar, self.last_grant) else {
+            return;
+        };
+        let end_ms = period_end_ms(self.unit, time, last.latest_ms);
+        if end_ms == self.current.end_ms {
+            return;
+        }
+        if let Some(previous) = self.previous.take().filter(|it| !it.has_ended(time)) {
+            self.current.used = self.current.used.max(previous.used);
+        }
+        self.current.start_ms = period_start_ms(self.unit, time, last.latest_ms).unwrap_or(0);
+        self.current.end_ms = end_ms;
+        self.keep_until_end(time, context);
+    }
+
+    /// Keeps the state until the current period has ended by every correct clock.
+    fn keep_until_end(&mut self, time: &CalendarTime<'_>, context: &LimitContext<'_>) {
+        let left_ms = self.ms_until_end(self.current, context);
+        let keep_ms = left_ms.saturating_add(time.wall.max_error_ms.saturating_mul(2));
+        self.ended_at = self.ended_at.max(context.now.plus_ms(keep_ms));
     }
 
     /// Returns the state with the periods that a grant would now be counted in.
@@ -286,17 +350,16 @@ impl Counter for CalendarQuota {
             period.used = period.used.saturating_add(cost);
         }
 
-        let Some(CalendarTime { wall, .. }) = context.calendar else {
+        let Some(time) = &context.calendar else {
+            self.treat_as_granted();
             return;
         };
         let latest_ms = self.last_grant.map_or(0, |last| last.latest_ms);
         self.last_grant = Some(LastGrant {
             at: context.now,
-            latest_ms: latest_ms.max(wall.latest_ms()),
+            latest_ms: latest_ms.max(time.wall.latest_ms()),
         });
-        let left_ms = self.ms_until_end(self.current, context);
-        let keep_ms = left_ms.saturating_add(wall.max_error_ms.saturating_mul(2));
-        self.ended_at = self.ended_at.max(context.now.plus_ms(keep_ms));
+        self.keep_until_end(time, context);
     }
 
     fn refund(&mut self, grant: GrantedPermits, context: &LimitContext<'_>) -> u64 {

@@ -444,6 +444,10 @@ impl ExtendedState {
             let Some(used) = value else {
                 continue;
             };
+            if let AnyCounter::Calendar(quota) = counter {
+                quota.set_used(used, context);
+                continue;
+            }
             *counter = AnyCounter::new(counter.spec());
             if used > 0 {
                 counter.get_mut().count(used, context);
@@ -460,8 +464,24 @@ impl ExtendedState {
         }
     }
 
+    pub(super) fn follow_calendar(&mut self, is_enforced: bool, context: &LimitContext<'_>) {
+        for counter in &mut self.counters {
+            if let AnyCounter::Calendar(quota) = counter
+                && !(is_enforced && quota.has_grants())
+            {
+                quota.follow_calendar(context);
+            }
+        }
+    }
+
     pub(super) fn exempt(&mut self, limit: Limit, now: SlotTime, until: SlotTime) {
         let spec = limit.into();
+        // The usage that was set stands for the grants that were lost.
+        let counter = self.counters.iter_mut().find(|it| it.spec() == spec);
+        if let Some(AnyCounter::Calendar(quota)) = counter {
+            quota.treat_as_granted();
+        }
+
         let exemption = Exemption {
             spec,
             at: now,

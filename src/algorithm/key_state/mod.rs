@@ -279,6 +279,14 @@ impl KeyState {
         self.make_extended().set_used(values, context);
     }
 
+    /// Moves the usage of the quotas to the key's present reset day and time zone, as if those had
+    /// been set first. If the limits are enforced, a quota that holds any grants keeps its period.
+    pub fn follow_calendar(&mut self, is_enforced: bool, context: &LimitContext<'_>) {
+        if let Form::Extended(state) = self.0.form_mut() {
+            state.follow_calendar(is_enforced, context);
+        }
+    }
+
     /// Clears all counts, and a `block_for` block. Other blocks and layers are kept.
     pub fn reset(&mut self) {
         match self.0.form_mut() {

@@ -247,6 +247,84 @@ fn a_new_zone_or_reset_day_never_ends_a_period_early() {
     }
 }
 
+fn set_used(key: &mut Key, used: u64) {
+    key.change_limits("1000/calendar-month");
+    let context = key.clocks.context(&key.open);
+    key.state.set_used(&[Some(used)], &context);
+}
+
+/// Changes the calendar as an override does.
+fn override_calendar(key: &mut Key, calendar: (u8, i8), is_enforced: bool) {
+    set_calendar(key, calendar);
+    let context = key.clocks.context(&key.open);
+    key.state.follow_calendar(is_enforced, &context);
+}
+
+proptest! {
+    #[test]
+    fn the_order_of_a_keys_calendar_and_its_usage_does_not_matter(
+        calendar in any_calendar(),
+        start_hours in 0..40 * 24u64,
+        pause_hours in 0..30 * 24u64,
+        is_enforced: bool,
+    ) {
+        let [mut usage_first, mut calendar_first] = [true, false].map(|is_usage_first| {
+            let mut key = Key::new("1000/calendar-month");
+            key.wait(start_hours * HOUR);
+            if !is_usage_first {
+                override_calendar(&mut key, calendar, is_enforced);
+            }
+            set_used(&mut key, 900);
+            if !is_enforced {
+                key.check(1);
+            }
+            key.wait(pause_hours * HOUR);
+            if is_usage_first {
+                override_calendar(&mut key, calendar, is_enforced);
+            }
+            key
+        });
+        for _ in 0..70 {
+            prop_assert_eq!(usage_first.check(20), calendar_first.check(20));
+            usage_first.wait(DAY);
+            calendar_first.wait(DAY);
+        }
+    }
+}
+
+#[test]
+fn setting_the_usage_lets_no_grant_end_early() {
+    let histories: [fn(&mut Key); 4] = [
+        |key| {
+            set_used(key, 999);
+            key.check(1);
+        },
+        |key| {
+            key.check(1);
+            set_used(key, 1000);
+        },
+        // The grant is made under another plan.
+        |key| {
+            set_used(key, 999);
+            key.change_limits("1/s burst 5");
+            key.check(1);
+            key.change_limits("1000/calendar-month");
+        },
+        // The grants were lost.
+        |key| {
+            set_used(key, 1000);
+            let now = key.clocks.now;
+            key.state.exempt(key.limits.as_slice()[0], now, now);
+        },
+    ];
+    for history in histories {
+        let mut key = Key::new("1000/calendar-month");
+        history(&mut key);
+        override_calendar(&mut key, (11, 0), true);
+        key.assert_denied_for(1, unix_ms("2024-02-01T00:00Z") - key.clocks.wall.unix_ms);
+    }
+}
+
 #[test]
 fn a_refund_of_yesterdays_grant_returns_nothing_today() {
     let mut key = Key::new("10/calendar-day");

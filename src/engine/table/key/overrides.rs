@@ -44,9 +44,13 @@ pub(crate) fn change_override(
         LayerChange::Lift(layer) => layers.lift(layer),
     });
 
+    let changed = EffectiveLimits::beneath_block(key, Some(index));
+    let is_enforced = !key.query.policy.shadow;
+    key.stripe.modify(index, |state| {
+        state.follow_calendar(is_enforced, &changed.context);
+    });
     // Convert now, even beneath a block: by the next check, the counts may have expired under
     // the old limits.
-    let changed = EffectiveLimits::beneath_block(key, Some(index));
     records::refresh(key, index, &changed, Access::NotCounting);
     let replaced = before.into_iter().find(|old| old.layer() == layer);
     // An admin's block does not replace an automatic one, but lies on top of it.
