@@ -17,4 +17,5 @@ mod pattern_keys;
 mod policy;
 mod replay;
 mod saved_files;
+mod usage;
 mod wal;

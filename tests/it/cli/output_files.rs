@@ -46,6 +46,7 @@ const NOT_REPLACED: &[&str] = &[
     "CERTS", "certs admin CA", "certs client CA", "certs node CA", "cluster init RESTORE",
     "config validate FILE", "debug wal status DIR", "debug wal verify DIR", "override import FILE",
     "policy diff FIRST", "policy diff SECOND", "policy import envoy FILES", "policy replay LOG",
+    "usage IMPORT",
     "restore FILE", "certs revoke CA", "certs revoke CERTIFICATES", "ratelimitd dev POLICIES",
     "ratelimitd serve CERTS", "ratelimitd serve CONFIG", "ratelimitd serve HTTP_CERT",
     "ratelimitd serve HTTP_CLIENT_CA", "ratelimitd serve HTTP_KEY", "ratelimitd serve POLICIES",

@@ -5,25 +5,25 @@ use std::collections::hash_map::Entry;
 use std::io::{self, BufRead};
 use std::path::PathBuf;
 
-use futures_util::{StreamExt as _, stream};
 use ratelimit_client::Client;
-use ratelimit_client::internal::key_hasher;
-use ratelimit_config::PolicyFile;
 use ratelimit_core::api::Error;
 use ratelimit_core::api::Key;
 use ratelimit_core::policy::{KeyOverride, OverrideLayer, OverridePatch, PolicySet, ValidPatch};
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{MAX_KEY_BYTES, StateId};
 use ratelimit_engine::clock;
-use ratelimit_server::cli::progress::{clear_status, eprint_status};
 use serde::Serialize;
 
 use super::line::ExportLine;
 use crate::connect::Connector;
-use crate::error::{CliError, Exit};
-use crate::format::{escape, number, plural};
-use crate::lines::{self, Line, LineReader, MAX_LINE_BYTES};
+use crate::error::CliError;
+use crate::format::plural;
+use crate::import::{
+    InvalidLines, MAX_REPORTED_LINES, active_policies, parse_line, read_error, request_all,
+};
+use crate::lines::{self, LineReader};
 use crate::output::{self, Output, Page, Render};
+use crate::progress::Progress;
 use crate::retry::retry;
 
 const HELP: &str = "\
@@ -42,19 +42,6 @@ undo your changes.";
 
 const FORMAT_HINT: &str = r#"write one JSON object on each line, as `override export` does: {"policy":"api","key":"203.0.113.7","limits":["blocked"]} or {"policy":"api","key":"acme","tier":"pro"}"#;
 
-/// Each request waits for a sync, which concurrent requests share.
-const MAX_IN_FLIGHT: usize = 256;
-
-/// The file is held in memory. This many lines take about 3 GiB.
-const MAX_LINES: u64 = 1 << 24;
-
-/// Further invalid lines are only counted.
-const MAX_REPORTED_LINES: usize = 20;
-
-/// The import stops after this many failures. A few may be due to single keys, but so many mean
-/// that the cluster is unavailable.
-const MAX_FAILURES: usize = 100;
-
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(super) struct ImportArgs {
@@ -70,36 +57,15 @@ pub(super) struct ImportArgs {
 impl ImportArgs {
     pub(super) async fn run(self, connector: &Connector, output: Output) -> Result<(), CliError> {
         let reader = lines::open(&self.file).map_err(CliError::usage)?;
-        let (active, hasher) = connector
-            .with_admin(async |admin| {
-                let active = admin.policy_file().await;
-                active.map(|active| (active, key_hasher(admin)))
-            })
-            .await?;
-        let policies = PolicyFile::parse_stored("the active policies", &active.text)
-            .map_err(CliError::internal)?
-            .value;
-
-        let file = ImportFile::read(reader, &policies, hasher).map_err(|error| {
-            let context = format!("cannot read {}", self.file.display());
-            CliError::usage(anyhow::Error::new(error).context(context))
-        })?;
-        if file.invalid > 0 && !file.has_json_object {
-            let message = format!(
-                "{} is not in the JSON Lines format; nothing was imported",
-                self.file.display()
-            );
-            return Err(CliError::message(Exit::Negative, message).hint(FORMAT_HINT));
+        let (policies, hasher) = active_policies(connector).await?;
+        let file = ImportFile::read(reader, &policies, hasher)
+            .map_err(|error| read_error(&self.file, error))?;
+        file.invalid.refuse_other_format(&self.file, FORMAT_HINT)?;
+        for note in file.notes(&policies) {
+            output::eprint_line(&note);
         }
-        for message in file.notes(&policies).iter().chain(&file.errors) {
-            output::eprint_line(message);
-        }
-        if file.invalid > 0 && !self.skip_invalid {
-            let lines = plural(file.invalid, "invalid line");
-            let message = format!("the file has {lines}; nothing was imported");
-            let hint = "correct the file or the policies, or pass --skip-invalid";
-            return Err(CliError::message(Exit::Negative, message).hint(hint));
-        }
+        let advice = "correct the file or the policies";
+        file.invalid.report(self.skip_invalid, advice)?;
 
         let imported = connector
             .with_admin_client(async |client| set_all(client, &file.valid).await)
@@ -107,7 +73,7 @@ impl ImportArgs {
         Ok(output.print(&ImportOutput {
             imported,
             ended: file.valid.len() as u64 - imported,
-            skipped: file.invalid,
+            skipped: file.invalid.count,
         })?)
     }
 }
@@ -152,16 +118,12 @@ struct ImportFile {
     /// The index in `valid` of the line that sets each layer. Lines are set concurrently, so it would
     /// be undefined which of two for one layer wins.
     index_of_layer: HashMap<LayerId, usize>,
-    invalid: u64,
-    /// The messages for the first invalid lines.
-    errors: Vec<String>,
-    /// If no line is a JSON object, the file has another format, such as CSV.
-    has_json_object: bool,
+    invalid: InvalidLines,
 }
 
 impl ImportFile {
     fn read(
-        mut reader: LineReader<impl BufRead>,
+        reader: LineReader<impl BufRead>,
         policies: &PolicySet,
         hasher: KeyHasher,
     ) -> io::Result<Self> {
@@ -169,31 +131,9 @@ impl ImportFile {
             hasher,
             valid: Vec::new(),
             index_of_layer: HashMap::new(),
-            invalid: 0,
-            errors: Vec::new(),
-            has_json_object: false,
+            invalid: InvalidLines::default(),
         };
-        let mut number = 0;
-        while let Some(line) = reader.next()? {
-            number += 1;
-            if number > MAX_LINES {
-                let message = format!("it has more than {MAX_LINES} lines; import it in parts");
-                return Err(io::Error::other(message));
-            }
-            let Line::Text(json) = line else {
-                file.reject(number, &format!("longer than {MAX_LINE_BYTES} bytes"));
-                continue;
-            };
-            if json.trim_ascii().is_empty() {
-                continue;
-            }
-
-            let line = json.trim_ascii();
-            file.has_json_object |= line.starts_with(b"{") && line.ends_with(b"}");
-            if let Err(reason) = file.add(number, json, policies) {
-                file.reject(number, &reason);
-            }
-        }
+        file.invalid = InvalidLines::find(reader, |number, json| file.add(number, json, policies))?;
         Ok(file)
     }
 
@@ -218,7 +158,9 @@ impl ImportFile {
     /// The messages for the first valid lines with a field that has no effect. That is no error,
     /// because a key keeps its reset day and time zone under limits that do not use them.
     fn notes(&self, policies: &PolicySet) -> Vec<String> {
+        let progress = Progress::start(|lines| format!("checked {}", plural(lines, "line")));
         let notes = self.valid.iter().filter_map(|line| {
+            progress.add(1);
             let (object, patch) = line.parse();
             let valid = validate(&object, &patch, policies).ok()?;
             let reason = valid.apply(&self.layers_of(&object, policies)).err()?;
@@ -240,19 +182,10 @@ impl ImportFile {
             .filter_map(value_in)
             .collect()
     }
-
-    fn reject(&mut self, number: u64, reason: &str) {
-        self.invalid += 1;
-        if self.errors.len() < MAX_REPORTED_LINES {
-            self.errors
-                .push(format!("line {number}: {}", escape(reason)));
-        }
-    }
 }
 
 fn parse(json: &[u8]) -> Result<(ExportLine, OverridePatch), String> {
-    let object: ExportLine = serde_json::from_slice(json)
-        .map_err(|error| error.to_string().replace(" at line 1 column", " at column"))?;
+    let object: ExportLine = parse_line(json)?;
     let patch = OverridePatch::try_replace(object.value()?)?
         .literal(object.literal || object.key_hash.is_some());
     Ok((object, patch))
@@ -309,38 +242,13 @@ fn validate<'a>(
 
 /// Returns the number of overrides that were set. The others have ended.
 async fn set_all(client: &Client, lines: &[ValidLine]) -> Result<u64, CliError> {
-    let mut results = stream::iter(lines)
-        .map(|line| async move { (line.number, line.set(client).await) })
-        .buffer_unordered(MAX_IN_FLIGHT);
-    let total = plural(lines.len() as u64, "override");
-    let progress = |done: u64| format!("imported {} of {total}", number(done));
-
-    let mut done = 0_u64;
-    let mut failures = Vec::new();
-    while failures.len() < MAX_FAILURES
-        && let Some((line, result)) = results.next().await
-    {
-        match result {
-            Ok(is_set) => done += u64::from(is_set),
-            Err(error) => failures.push((line, error)),
-        }
-        if done > 0 && done.is_multiple_of(1000) {
-            eprint_status(&progress(done));
-        }
-    }
-    clear_status();
-
-    failures.sort_by_key(|&(line, _)| line);
-    for (line, error) in &failures {
-        output::eprint_line(&format!("line {line}: {error}"));
-    }
-    match failures.into_iter().next() {
-        None => Ok(done),
-        Some((_, error)) => {
-            let hint = format!("{}; it is safe to repeat the import", progress(done));
-            Err(CliError::from(error).hint(hint))
-        }
-    }
+    let requests = lines
+        .iter()
+        .map(|line| async move { (line.number, line.set(client).await) });
+    let mut imported = 0;
+    let count = |_, is_set| imported += u64::from(is_set);
+    request_all(requests, "imported", "override", count).await?;
+    Ok(imported)
 }
 
 #[derive(Debug, Serialize)]
@@ -369,6 +277,8 @@ impl Render for ImportOutput {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_config::PolicyFile;
+
     use super::*;
 
     fn read(text: &str) -> ImportFile {
@@ -402,14 +312,18 @@ mod tests {
             (r#"{"policy":"api","key":"2001:db8::2","tier":"pro"}"#, "line 1 is for the same key"),
         ] {
             let file = read(&format!("{valid}\n\n{line}\n"));
-            assert_eq!((file.valid.len(), file.invalid), (1, 1), "{line}");
-            assert!(file.errors[0].starts_with(&format!("line 3: {expected}")), "{:?}", file.errors);
+            assert_eq!((file.valid.len(), file.invalid.count), (1, 1), "{line}");
+            let errors = file.invalid.errors;
+            assert!(errors[0].starts_with(&format!("line 3: {expected}")), "{errors:?}");
         }
     }
 
     #[test]
     fn all_invalid_lines_are_counted_but_only_the_first_are_reported() {
-        let file = read(&"x\n".repeat(500));
-        assert_eq!((file.invalid, file.errors.len()), (500, MAX_REPORTED_LINES));
+        let invalid = read(&"x\n".repeat(500)).invalid;
+        assert_eq!(
+            (invalid.count, invalid.errors.len()),
+            (500, MAX_REPORTED_LINES)
+        );
     }
 }

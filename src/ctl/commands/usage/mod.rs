@@ -1,8 +1,10 @@
 //! `usage`: shows or sets how much of each limit a key has used, or lists a policy's keys.
 
 mod describe;
+mod import;
 mod list;
 
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use ratelimit_client::Client;
@@ -29,6 +31,7 @@ Examples:
   ratelimitctl usage llm team-3 --set 1=0 --set 2=1200000
   ratelimitctl usage llm --above 80% --type calendar_quota
   ratelimitctl usage llm -o csv > usage.csv
+  ratelimitctl usage llm --import usage.jsonl
 
 Showing a key's usage takes no permits. Unlike `inspect`, it needs only a client certificate. With \
 an admin certificate, the output also includes the key's overrides. For a blocked key, the command \
@@ -39,12 +42,20 @@ Rust client and of `check`. For those that arrive over HTTP, as from the other S
 as http/NAME. That requires an admin certificate.
 
 If you omit KEY, the command lists the policy's keys, starting with those that are closest to a \
-limit. This requires an admin certificate, and the policy must have `store_keys = true`.
+limit. This requires an admin certificate, and the policy must have `store_keys = true`. A table \
+shows the first 100 keys. With `-o csv` or `-o json`, you get all of them.
 
 --set also requires an admin certificate. You can use it for a key that is quarantined, which \
 means that the key is unavailable because its counts were lost. Setting the usage of a limit ends \
 the quarantine of that limit, and the key is available again once none of its limits is \
-quarantined.";
+quarantined.
+
+--import sets the calendar quotas of many keys, and requires an admin certificate too. Each line of \
+the file names a key, the period of its quota, and what it has used in its current period:
+  {\"key\":\"acme\",\"quota\":\"calendar-month\",\"used\":4200}
+
+The command imports nothing if a line is invalid, or if its key has no such quota. It replaces \
+what the quotas have counted so far, so it is safe to run again with newer numbers.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
@@ -63,6 +74,13 @@ pub(crate) struct UsageArgs {
     /// as in 1=40 for the first limit.
     #[arg(long, value_name = "LIMIT=USED", conflicts_with = "limit")]
     set: Vec<Assignment>,
+    /// Set the usage of many keys from this file of JSON Lines, or from stdin for `-`
+    #[arg(long, value_name = "FILE")]
+    #[arg(conflicts_with_all = ["key", "key_hash", "limit", "set", "above", "kind"])]
+    import: Option<PathBuf>,
+    /// Import the valid lines even if other lines are invalid
+    #[arg(long, requires = "import")]
+    skip_invalid: bool,
     #[command(flatten)]
     list: list::ListArgs,
 }
@@ -114,10 +132,19 @@ fn assign(assignments: &[Assignment], limits: &[&str]) -> Result<Vec<Option<u64>
 
 impl UsageArgs {
     pub(crate) const fn is_list(&self) -> bool {
-        self.key.is_none() && self.hash.key_hash.is_none()
+        self.key.is_none() && self.hash.key_hash.is_none() && self.import.is_none()
     }
 
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        if let Some(path) = &self.import {
+            let import = import::Import {
+                policy: &self.policy,
+                is_literal: self.hash.literal,
+                skip_invalid: self.skip_invalid,
+            };
+            import.run(path, connector, output).await?;
+            return Ok(Exit::Success);
+        }
         let inline = self.inline.parse()?;
         if self.is_list() {
             if inline.is_some() || !self.set.is_empty() {
