@@ -3,9 +3,11 @@
 use std::fmt;
 use std::sync::Arc;
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join, join_all};
 use parking_lot::Mutex;
-use ratelimit_core::api::{Admission, AtomicDecision, Check, Error, RateLimiter, take_permits};
+use ratelimit_core::api::{
+    Admission, AtomicDecision, Check, Error, RateLimiter, Reservation, counts_check, take_permits,
+};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::types::Grant;
 
@@ -106,17 +108,24 @@ impl Admitted {
         let Some(mut admission) = self.0.admission.lock().take() else {
             return Ok(());
         };
-        if let Some(reservation) = take_permits(&mut admission) {
-            return Ok(reservation.cancel().await?);
-        }
+        let reservation = take_permits(&mut admission);
 
+        // A reserved check has a grant too, but refunding both would create a permit.
+        let is_reserved = |index| {
+            reservation
+                .as_ref()
+                .is_some_and(|it| counts_check(it, index))
+        };
         let checks = self.0.targets.iter().zip(&self.0.decision.decisions);
-        let refunds = checks
-            .filter_map(|(target, decision)| Some(target.refund(&self.0.limiter, decision.grant?)));
-        for result in join_all(refunds).await {
-            result?;
-        }
-        Ok(())
+        let unreserved = checks.enumerate().filter(|&(index, _)| !is_reserved(index));
+        let refunds = join_all(unreserved.filter_map(|(_, (target, decision))| {
+            Some(target.refund(&self.0.limiter, decision.grant?))
+        }));
+        let cancellation = OptionFuture::from(reservation.map(Reservation::cancel));
+
+        let (cancelled, refunded) = join(cancellation, refunds).await;
+        cancelled.transpose()?;
+        refunded.into_iter().try_for_each(|result| result.map(drop))
     }
 
     pub(super) fn targets(&self) -> &[Target] {

@@ -49,7 +49,8 @@ impl Admission {
     }
 }
 
-/// Takes the reservation by which a request holds its permits. It covers all of the request's checks.
+/// Takes the reservation by which a request holds its permits. It need not
+/// [count](super::counts_check) the checks that have no concurrency limit.
 pub const fn take_permits(admission: &mut Admission) -> Option<Reservation> {
     admission.permits.take()
 }

@@ -64,6 +64,12 @@ impl ReservationHandle {
         self.parts.iter().any(|(_, id)| id.is_some())
     }
 
+    /// Whether the key of the check with this index has an open reservation.
+    pub(super) fn counts_check(&self, check: usize) -> bool {
+        let (_, id) = &self.parts[self.part_of_check[check]];
+        id.is_some()
+    }
+
     /// Fails unless there is one cost per check.
     pub(super) fn validate_costs(&self, costs: &[u64]) -> Result<(), WireError> {
         let expected = self.check_count();

@@ -74,7 +74,7 @@ pub use overrides::{delete_override, get_override, import_override, set_override
 pub use rate_limiter::{
     CheckCall, CheckFuture, CheckOptions, RateLimiter, ReserveCall, WaitCall, with_leases,
 };
-pub use reservation::{Reservation, SettleError, attach, detach, granted_ttl};
+pub use reservation::{Reservation, SettleError, attach, counts_check, detach, granted_ttl};
 pub use reserving::{DEFAULT_MAX_HOLD, Reserved};
 pub use retry_after::retry_after;
 pub use stopwatch::Stopwatch;

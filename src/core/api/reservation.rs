@@ -250,6 +250,11 @@ pub fn detach(mut reservation: Reservation) -> ReservationHandle {
     reservation.handle.clone()
 }
 
+/// Returns whether cancelling the reservation refunds the check with this index.
+pub fn counts_check(reservation: &Reservation, check: usize) -> bool {
+    reservation.handle.counts_check(check)
+}
+
 /// Returns how long a new reservation stays open unless it is renewed.
 pub fn granted_ttl(reservation: &Reservation) -> Duration {
     reservation.handle.ttl()
