@@ -5,9 +5,12 @@
  */
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import type { NextFunction, Request, Response } from "express";
 import type { ClientRateLimitInfo, Options, Store } from "express-rate-limit";
 import type { Client } from "./client.js";
 import { FixedWindowCounter } from "./fixed-window-counter.js";
+import { headersOf } from "./node-response.js";
+import { forbidCaching } from "./response-headers.js";
 import {
   type Count,
   type Counter,
@@ -218,6 +221,22 @@ export class RateLimitStore implements Store {
     });
     this.#changes.set(key, all);
   }
+}
+
+/**
+ * The value for the `handler` option of express-rate-limit. It sends the same response as the
+ * library's own handler, but with `Cache-Control: no-store`, so that no cache serves it to the next
+ * caller.
+ */
+export async function sendUncached(
+  req: Request,
+  res: Response,
+  _next: NextFunction,
+  { statusCode, message }: Options,
+): Promise<void> {
+  forbidCaching(headersOf(res.status(statusCode)));
+  const body = typeof message === "function" ? await message(req, res) : message;
+  if (!res.writableEnded) res.send(body);
 }
 
 function toInfo({ hits, resetAfterMs }: Count): ClientRateLimitInfo {

@@ -7,6 +7,7 @@
 import { type IncomingMessage, ServerResponse } from "node:http";
 import type { Socket } from "node:net";
 import type { Duplex } from "node:stream";
+import { setTimeout as sleep } from "node:timers/promises";
 import type { Express, NextFunction, Request, RequestHandler, Response } from "express";
 import { type Admitted, findAdmitted } from "./admitted.js";
 import { hasResponse } from "./errors.js";
@@ -28,11 +29,17 @@ export type { Computed, Denial, Limiter, MiddlewareOptions, Rejection, Rule };
 /** The responses that `limitUpgrades` has made. They never end if the handshake passes. */
 const handshakes = new WeakSet<ServerResponse>();
 
+/** How long a hook that has returned may take to begin its response, as with `res.render`. */
+const HOOK_PATIENCE_MS = 2000;
+
 /** The options of {@link rateLimit}. */
 export interface RateLimitOptions extends MiddlewareOptions {
   /**
-   * Handles each rejected request in place of the default response. Like any Express handler, it
-   * must send a response or call `next`. The status and the headers are already set.
+   * Is called for each rejected request, whose status and headers are already set. It may send a
+   * response or call `next`. If it does neither, the caller gets the default response.
+   *
+   * That happens as soon as the hook has finished, if it declares only `rejection`, or `rejection`
+   * and `req`. Any other hook has two more seconds to respond from a callback.
    */
   onRejected?(rejection: Rejection, req: Request, res: Response, next: NextFunction): unknown;
 }
@@ -75,7 +82,7 @@ export function rateLimit(
       res.locals.rateLimit = decision;
       if (rejection) {
         res.status(rejection.status);
-        await onRejected(rejection, req, res, next);
+        await reject(onRejected, rejection, req, res, next);
         return;
       }
     } catch (error) {
@@ -94,6 +101,27 @@ export function rateLimit(
  */
 export function admitted(req: Request): Admitted | undefined {
   return findAdmitted(req);
+}
+
+/** Calls the hook, and sends the default response unless it responds or passes the request on. */
+async function reject(
+  hook: NonNullable<RateLimitOptions["onRejected"]>,
+  rejection: Rejection,
+  req: Request,
+  res: Response,
+  next: NextFunction,
+): Promise<void> {
+  let isPassedOn = false;
+  const isUnanswered = () => !isPassedOn && !res.headersSent && !res.closed;
+  await hook(rejection, req, res, (error?: unknown) => {
+    isPassedOn = true;
+    next(error);
+  });
+
+  // A rest parameter, as in a wrapper, is not counted in `length`.
+  const mayRespondLater = hook.length === 0 || hook.length > 2;
+  if (mayRespondLater && isUnanswered()) await sleep(HOOK_PATIENCE_MS, undefined, { ref: false });
+  if (isUnanswered()) sendMessage(rejection, req, res);
 }
 
 function sendMessage({ message }: Rejection, _req: Request, res: Response): void {

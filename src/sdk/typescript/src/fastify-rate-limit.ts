@@ -5,9 +5,12 @@
  */
 
 import type { FastifyRateLimitStore, FastifyRateLimitStoreCtor } from "@fastify/rate-limit";
+import type { FastifyReply, FastifyRequest } from "fastify";
 import type { Client } from "./client.js";
 import { ComputedWindows } from "./computed-windows.js";
+import { headersOfReply } from "./node-response.js";
 import { PenaltyCounter } from "./penalty-counter.js";
+import { forbidCaching } from "./response-headers.js";
 import {
   type Count,
   type CounterOptions,
@@ -94,6 +97,22 @@ export function createStore(client: Client, options: StoreOptions = {}): Fastify
       super({ ...shared, prefix: options.prefix ?? mark, plugin: limiter }, limiter);
     }
   };
+}
+
+/**
+ * A hook for `onSend`. It gives the plugin's rejections `Cache-Control: no-store`, so that no cache
+ * serves one to the next caller. It takes every 429 for a rejection, and every 403 with
+ * `Retry-After`, which is how the plugin answers a ban.
+ */
+export function keepRejectionsUncached(
+  _request: FastifyRequest,
+  reply: FastifyReply,
+  _payload: unknown,
+  done: () => void,
+): void {
+  const isBan = reply.statusCode === 403 && reply.hasHeader("retry-after");
+  if (reply.statusCode === 429 || isBan) forbidCaching(headersOfReply(reply));
+  done();
 }
 
 /** What a store has in common with its children. */

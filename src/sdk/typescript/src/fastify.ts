@@ -16,8 +16,8 @@ import {
   type Rejection,
   type Rule,
 } from "./middleware.js";
-import { applyVerdict, asError, headersOf, onResponseEnd } from "./node-response.js";
-import { forbidCaching, type ResponseHeaders } from "./response-headers.js";
+import { applyVerdict, asError, headersOfReply, onResponseEnd } from "./node-response.js";
+import { forbidCaching } from "./response-headers.js";
 
 export type { Computed, Denial, Limiter, MiddlewareOptions, Rejection, Rule };
 
@@ -123,17 +123,4 @@ export function admitted(request: FastifyRequest): Admitted | undefined {
  */
 function isHandshake(request: FastifyRequest): boolean {
   return "upgrade" in request.raw && request.raw.upgrade === true;
-}
-
-/** Sets headers on Node's response, so that a handler that takes it over sends them too. */
-function headersOfReply(reply: FastifyReply): ResponseHeaders {
-  const raw = headersOf(reply.raw);
-  return {
-    ...raw,
-    names: () => Object.keys(reply.getHeaders()),
-    delete(name) {
-      reply.removeHeader(name);
-      raw.delete(name);
-    },
-  };
 }

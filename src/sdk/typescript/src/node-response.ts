@@ -16,6 +16,26 @@ export function headersOf(res: ServerResponse): ResponseHeaders {
   };
 }
 
+/** The parts of Fastify's reply that hold headers. */
+interface Reply {
+  raw: ServerResponse;
+  getHeaders(): object;
+  removeHeader(name: string): unknown;
+}
+
+/** Sets headers on Node's response, so that a handler that takes it over sends them too. */
+export function headersOfReply(reply: Reply): ResponseHeaders {
+  const raw = headersOf(reply.raw);
+  return {
+    ...raw,
+    names: () => Object.keys(reply.getHeaders()),
+    delete(name) {
+      reply.removeHeader(name);
+      raw.delete(name);
+    },
+  };
+}
+
 export function applyVerdict(response: ResponseHeaders, verdict: Verdict): void {
   // An earlier middleware may have listed permits that the caller cannot use.
   if (verdict.decision?.decisions.some(isBlocked)) PERMIT_HEADERS.forEach(response.delete);

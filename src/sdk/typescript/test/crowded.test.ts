@@ -8,13 +8,17 @@ import http from "node:http";
 import { relative } from "node:path";
 import { after, describe, type TestContext, test } from "node:test";
 import { setImmediate } from "node:timers/promises";
+import fastifyRateLimit, { normalizeIP } from "@fastify/rate-limit";
 import { getRequestListener } from "@hono/node-server";
 import { serveStatic } from "@hono/node-server/serve-static";
-import { Client } from "distributed-rate-limiter";
+import { Client, withoutPort } from "distributed-rate-limiter";
 import { rateLimit as limitExpress } from "distributed-rate-limiter/express";
+import { RateLimitStore, sendUncached } from "distributed-rate-limiter/express-rate-limit";
 import { rateLimit as limitFastify } from "distributed-rate-limiter/fastify";
+import { createStore, keepRejectionsUncached } from "distributed-rate-limiter/fastify-rate-limit";
 import { rateLimit as limitHono } from "distributed-rate-limiter/hono";
 import express from "express";
+import { ipKeyGenerator, rateLimit } from "express-rate-limit";
 import fastify, { type FastifyRequest } from "fastify";
 import { type Context, Hono } from "hono";
 import { etag } from "hono/etag";
@@ -161,6 +165,59 @@ for (const [name, site] of Object.entries(SITES)) {
       const misconfigured = await serve(t, site, { policy: "unknown" });
       assertUncached(await misconfigured("/"), 500);
     });
+  });
+}
+
+/** The set-ups that the manual gives for the stores, with a limit of one request. */
+const STORE_SITES: Record<string, Site> = {
+  async "express-rate-limit"() {
+    const limit = rateLimit({
+      limit: 1,
+      windowMs: 3_600_000,
+      store: new RateLimitStore(client, { prefix: randomUUID() }),
+      keyGenerator: (req) => ipKeyGenerator(withoutPort(req.ip ?? "")),
+      handler: sendUncached,
+      message: async () => "too many",
+    });
+    const cache: express.RequestHandler = (_req, res, next) => {
+      res.set(PUBLIC);
+      next();
+    };
+    return express()
+      .set("trust proxy", 1)
+      .get("/", cache, limit, (_req, res) => res.send("home"));
+  },
+  async "@fastify/rate-limit"() {
+    const app = fastify({ trustProxy: "127.0.0.1", pluginTimeout: 0 });
+    app.addHook("onRequest", async (_request, reply) => void reply.headers(PUBLIC));
+    await app.register(fastifyRateLimit, {
+      max: 1,
+      timeWindow: "1 hour",
+      store: createStore(client, { prefix: randomUUID() }),
+      keyGenerator: (request) => normalizeIP(withoutPort(request.ip)),
+    });
+    await app
+      .addHook("onSend", keepRejectionsUncached)
+      .setErrorHandler((_error, _request, reply) => reply.code(429).send("too many"))
+      .get("/", () => "home")
+      .ready();
+    return app.routing;
+  },
+};
+
+for (const [name, site] of Object.entries(STORE_SITES)) {
+  test(`with ${name}, a new port gets no new limit, and no cache stores the 429`, async (t) => {
+    const get = await serve(t, site);
+    for (const [first, second] of [
+      ["192.0.2.1", "192.0.2.1"],
+      ["[2001:db8::1]", "[2001:db8::2]"],
+    ] as const) {
+      const { status, headers } = await get("/", { address: first });
+      assert.deepEqual([status, headers["cache-control"]], [200, PUBLIC["Cache-Control"]]);
+      const denied = await get("/", { address: second });
+      assertUncached(denied, 429);
+      assert.equal(denied.body, "too many");
+    }
   });
 }
 

@@ -8,6 +8,7 @@ import { Client, type Decision, type DenialCause, type Outcome } from "distribut
 import {
   rateLimit as expressMiddleware,
   type Limiter,
+  type RateLimitOptions,
   type Rejection,
 } from "distributed-rate-limiter/express";
 import { rateLimit as fastifyHook } from "distributed-rate-limiter/fastify";
@@ -237,6 +238,34 @@ test("an Express hook may respond later, however it declares its parameters", as
   const get = await serve(t, express().use(middleware));
   const { status, body } = await get("anyone");
   assert.deepEqual([status, body], [429, "rendered"]);
+});
+
+test("an Express hook that sends nothing gets the default response", async (t) => {
+  const hooks: RateLimitOptions["onRejected"][] = [
+    (_rejection) => {},
+    async (_rejection, _req) => {},
+    (_rejection, _req, res) => res.set("X-Logged", "yes"),
+    () => {},
+  ];
+  const rule = { policy: "three", key: () => "abuser" };
+  const responses = hooks.map(async (onRejected) => {
+    const get = await serve(t, express().use(expressMiddleware(admin, rule, { onRejected })));
+    const { status, body } = await get("anyone");
+    assert.deepEqual([status, body], [429, "Access is blocked."]);
+  });
+  await Promise.all(responses);
+});
+
+test("an Express hook that passes a request on leaves the response to its handler", async (t) => {
+  const middleware = expressMiddleware(
+    admin,
+    { policy: "three", key: () => "abuser" },
+    { onRejected: (_rejection, _req, _res, next) => next() },
+  );
+  // This outlasts the time that a hook has to respond.
+  const slow: express.RequestHandler = (_req, res) => void setTimeout(() => res.send("slow"), 2500);
+  const get = await serve(t, express().use(middleware, slow));
+  assert.equal((await get("anyone")).body, "slow");
 });
 
 test("a hook can answer a missing key with 401, even if the rule needs a user", async (t) => {
