@@ -10,6 +10,12 @@ pub(crate) fn record(fields: &[String]) -> String {
 }
 
 fn field(text: &str) -> String {
+    // Most fields are numbers or names.
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_');
+    if text.bytes().all(is_plain) {
+        return text.to_owned();
+    }
+
     let printable = escape_truncated(&text.replace('\\', r"\\"), usize::MAX);
 
     // A spreadsheet evaluates a cell that starts like a formula, even in quotes (CWE-1236), but not

@@ -1,7 +1,7 @@
 //! Prints results to stdout, as text, JSON or CSV, and messages to stderr.
 
 use std::fmt::Display;
-use std::io::{self, IsTerminal, Write as _};
+use std::io::{self, BufWriter, IsTerminal, Write};
 
 use anstream::adapter::strip_str;
 use anstream::{AutoStream, ColorChoice};
@@ -41,8 +41,8 @@ pub(crate) trait Render: Serialize {
     fn render(&self, page: &mut Page);
 
     /// Returns the header and the rows of the CSV form, if the command has one.
-    fn records(&self) -> Vec<Vec<String>> {
-        Vec::new()
+    fn records(&self) -> impl Iterator<Item = Vec<String>> {
+        std::iter::empty()
     }
 
     /// Returns the human-readable form without colors.
@@ -83,14 +83,20 @@ impl Output {
         self.format == OutputFormat::Csv
     }
 
+    pub(crate) fn is_table(self) -> bool {
+        self.format == OutputFormat::Table
+    }
+
     /// Returns whether the output is text on a terminal.
     pub(crate) fn is_interactive(self) -> bool {
-        self.format == OutputFormat::Table && io::stdout().is_terminal()
+        self.is_table() && io::stdout().is_terminal()
     }
 
     /// Prints `value`. A broken pipe is ignored, so that the result still decides the exit code.
     pub(crate) fn print(self, value: &impl Render) -> Result<(), StdoutError> {
-        match write_stdout(&self.format(value)?) {
+        let mut stdout = BufWriter::new(io::stdout().lock());
+        let written = self.write(value, &mut stdout).and_then(|()| stdout.flush());
+        match written.map_err(StdoutError) {
             Err(error) if error.is_broken_pipe() => Ok(()),
             result => result,
         }
@@ -99,12 +105,14 @@ impl Output {
     /// Prints one update of `--watch`. On a terminal it replaces the previous one and is cut to
     /// the terminal's height.
     pub(crate) fn redraw(self, value: &impl Render) -> Result<(), StdoutError> {
-        let text = self.format(value)?;
+        let mut bytes = Vec::new();
+        self.write(value, &mut bytes).map_err(StdoutError)?;
+        let text = String::from_utf8_lossy(&bytes);
         if self.is_interactive() {
             let size = TerminalSize::current();
             let visible = fit_to_screen(&text, size.width, size.height.unwrap_or(usize::MAX));
             write_stdout(&format!("{CLEAR_SCREEN}{visible}"))
-        } else if self.format == OutputFormat::Table {
+        } else if self.is_table() {
             // A blank line separates the updates.
             write_stdout(&(text + "\n"))
         } else {
@@ -112,13 +120,15 @@ impl Output {
         }
     }
 
-    fn format(self, value: &impl Render) -> Result<String, StdoutError> {
+    /// JSON and CSV are written as they are produced, because a listing can be very long.
+    fn write(self, value: &impl Render, writer: &mut impl Write) -> io::Result<()> {
         if self.is_csv() {
-            return Ok(value.records().iter().map(|row| csv::record(row)).collect());
+            let mut lines = value.records().map(|row| csv::record(&row));
+            return lines.try_for_each(|line| writer.write_all(line.as_bytes()));
         }
         if self.format == OutputFormat::Json {
-            let json = serde_json::to_string(value).map_err(|error| StdoutError(error.into()))?;
-            return Ok(json + "\n");
+            serde_json::to_writer(&mut *writer, value)?;
+            return writeln!(writer);
         }
 
         let width = if self.is_interactive() {
@@ -128,7 +138,7 @@ impl Output {
         };
         let mut page = Page::new(self.color, width);
         value.render(&mut page);
-        Ok(page.text)
+        writer.write_all(page.text.as_bytes())
     }
 }
 
@@ -221,15 +231,6 @@ impl<R: Copy> Table<R> {
         let column = self.left(header, cell);
         column.alignment = CellAlignment::Right;
         column
-    }
-
-    /// Returns the headers, followed by the cells of each row.
-    pub(crate) fn records(&self) -> Vec<Vec<String>> {
-        let columns = || self.columns.iter();
-        let headers = columns().map(|column| column.header.clone()).collect();
-        let cells = |row: usize| columns().map(|column| column.cells[row].clone()).collect();
-        let rows = (0..self.rows.len()).map(cells);
-        std::iter::once(headers).chain(rows).collect()
     }
 }
 

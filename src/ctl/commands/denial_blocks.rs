@@ -5,12 +5,14 @@ use ratelimit_client::Client;
 use ratelimit_core::api::{Error, Key, KeyBackend as _, KeyTarget};
 use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::listing::{ListEntry, ListFilter, ListRequest};
+use ratelimit_server::cli::progress::clear_status;
 use serde::Serialize;
 
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
 use crate::format::{escape_key, plural};
 use crate::output::{Output, Page, RED, Render, eprint_line};
+use crate::progress::Progress;
 use crate::retry::retry;
 
 /// Each request waits for a sync, which concurrent requests share.
@@ -41,6 +43,7 @@ pub(super) async fn lift_all(
 
 /// Fails only if the blocks cannot be listed.
 async fn lift_pages(client: &Client, tally: &mut Tally<'_>) -> Result<(), Error> {
+    let progress = Progress::start(|keys| format!("went through {}", plural(keys, "block")));
     let policy = tally.policy;
     let mut request = ListRequest {
         filter: ListFilter::DenialBlocks {
@@ -62,6 +65,7 @@ async fn lift_pages(client: &Client, tally: &mut Tally<'_>) -> Result<(), Error>
         let keys: Vec<String> = keys.collect::<Result<_, _>>()?;
         let lift_key = async |key: &str| retry(async || lift(client, policy, key).await).await;
         tally.lift_each(&keys, lift_key).await;
+        progress.add(keys.len());
 
         if next.is_none() {
             return Ok(());
@@ -111,6 +115,7 @@ impl<'a> Tally<'a> {
                 Ok(was_blocked) => self.lifted += u64::from(was_blocked),
                 Err(error) => {
                     self.not_lifted += 1;
+                    clear_status();
                     eprint_line(&format!("error: key {}: {error}", escape_key(key)));
                 }
             }

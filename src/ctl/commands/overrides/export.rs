@@ -17,6 +17,7 @@ use crate::connect::Connector;
 use crate::error::CliError;
 use crate::format::{duration, escape, escape_key, or_blank, plural};
 use crate::output::{Output, Page, Render, StdoutError, Table};
+use crate::progress::Progress;
 use crate::retry::retry;
 
 const EXPORT_HELP: &str = r#"Each line of the output is one override, in the format of the HTTP API:
@@ -50,6 +51,7 @@ impl Selection {
     async fn scan(
         &self,
         connector: &Connector,
+        progress: Progress,
         mut visit: impl FnMut(OverrideBody, u64) -> Result<ControlFlow<()>, CliError>,
     ) -> Result<(), CliError> {
         let filter = OverrideFilter {
@@ -64,6 +66,7 @@ impl Selection {
                     let page = retry(async || client.list_overrides(&filter, cursor.clone()).await)
                         .await?;
                     let read_at_ms = clock::wall_now_ms();
+                    progress.add(page.entries.len());
                     is_empty &= page.entries.is_empty();
                     for entry in page.entries {
                         if visit(entry.into(), read_at_ms)?.is_break() {
@@ -86,6 +89,10 @@ impl Selection {
     }
 }
 
+fn describe_progress(overrides: u64) -> String {
+    format!("read {}", plural(overrides, "override"))
+}
+
 #[derive(Debug, clap::Args)]
 pub(super) struct ListArgs {
     #[command(flatten)]
@@ -106,7 +113,8 @@ impl ListArgs {
             list.overrides.push(object);
             Ok(ControlFlow::Continue(()))
         };
-        self.selection.scan(connector, visit).await?;
+        let progress = Progress::start(describe_progress);
+        self.selection.scan(connector, progress, visit).await?;
         list.overrides
             .sort_by(|a, b| (&a.policy, &a.key).cmp(&(&b.policy, &b.key)));
         Ok(output.print(&list)?)
@@ -166,13 +174,18 @@ impl ExportArgs {
         let path = self.file.as_path();
         if path == Path::new("-") {
             let write_error = |error| CliError::from(StdoutError(error));
-            self.write(connector, io::stdout(), write_error).await?;
+            let progress = Progress::beside_stdout(describe_progress);
+            self.write(connector, progress, io::stdout(), write_error)
+                .await?;
             return Ok(());
         }
 
         let file = OutputFile::new(path, FileKind::Export, self.replace)?.create_atomic()?;
         let write_error = |error| CliError::from(file.write_error(error));
-        let exported = self.write(connector, file.as_file(), write_error).await?;
+        let progress = Progress::start(describe_progress);
+        let exported = self
+            .write(connector, progress, file.as_file(), write_error)
+            .await?;
         file.commit()?;
         Ok(output.print(&ExportOutput { exported })?)
     }
@@ -181,6 +194,7 @@ impl ExportArgs {
     async fn write(
         &self,
         connector: &Connector,
+        progress: Progress,
         writer: impl Write,
         write_error: impl Fn(io::Error) -> CliError,
     ) -> Result<u64, CliError> {
@@ -197,7 +211,7 @@ impl ExportArgs {
             count += 1;
             Ok(ControlFlow::Continue(()))
         };
-        self.selection.scan(connector, visit).await?;
+        self.selection.scan(connector, progress, visit).await?;
         writer.flush().map_err(write_error)?;
         Ok(count)
     }

@@ -19,8 +19,9 @@ use serde::Serialize;
 use traffic::Traffic;
 
 use crate::error::{CliError, Exit};
-use crate::format::{abbreviate_key, format_utc, number, with_percent};
+use crate::format::{abbreviate_key, format_utc, number, plural, with_percent};
 use crate::output::{GREEN, Output, Page, RED, Render, Table};
+use crate::progress::Progress;
 
 const HELP: &str = r#"Examples:
   ratelimitctl policy replay access.log.gz --limit 30/hour
@@ -150,7 +151,10 @@ fn replay(
     let shadow_window_ms = limits.shadow.as_ref().map_or(0, Limits::longest_window_ms);
     let start = SlotTime::from_ms(limits.enforced.longest_window_ms().max(shadow_window_ms));
 
+    let total = plural(traffic.requests().len() as u64, "request");
+    let progress = Progress::start(move |done| format!("decided {} of {total}", number(done)));
     for request in traffic.requests() {
+        progress.add(1);
         let now = start.plus_ms(request.unix_ms - first_ms);
         let key = request.key_index as usize;
         let context = LimitContext::with_wall_time(now, request.unix_ms, zone);

@@ -4,11 +4,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 
+use ratelimit_server::cli::progress::clear_status;
+
 use super::access_log::LineParser;
 use crate::error::{CliError, Exit};
 use crate::format::{escape_truncated, plural};
 use crate::lines::{self, Line, MAX_LINE_BYTES, OpenError};
 use crate::output;
+use crate::progress::Progress;
 
 /// This many requests take 2 GiB.
 const MAX_REQUESTS: usize = 1 << 27;
@@ -42,6 +45,7 @@ impl Traffic {
     pub(super) fn read(path: &Path, parser: &LineParser) -> Result<Self, CliError> {
         let mut lines = lines::open(path).map_err(open_error)?;
         let mut traffic = Self::default();
+        let progress = Progress::start(|lines| format!("read {}", plural(lines, "line")));
         for number in 1_u64.. {
             match lines.next() {
                 Ok(None) => break,
@@ -65,6 +69,7 @@ impl Traffic {
                     return Err(open_error(OpenError::Io { path, source }));
                 }
                 Err(error) => {
+                    clear_status();
                     output::eprint_line(&format!(
                         "warning: cannot read {} past line {}: {error}; ignoring the rest",
                         path.display(),
@@ -73,6 +78,7 @@ impl Traffic {
                     break;
                 }
             }
+            progress.add(1);
         }
         traffic.sort();
         Ok(traffic)
