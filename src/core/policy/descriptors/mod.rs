@@ -4,6 +4,7 @@
 //! [`DomainRules::find`] selects the rule for a descriptor, and [`DescriptorRule::key`] builds the
 //! key under which it is counted.
 
+mod piece_index;
 mod rule;
 mod template;
 #[cfg(test)]

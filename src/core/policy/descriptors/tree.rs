@@ -10,7 +10,9 @@
 //! `policy import` depends on that.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
+use super::piece_index::PieceIndex;
 use super::rule::{DescriptorRule, EntryMatch, ValueMatch, Wildcard};
 use crate::policy::address::{AddressRange, longest_range};
 use crate::types::{HeaderStyle, standard_spelling};
@@ -57,6 +59,8 @@ struct RuleBranches {
     wildcards: BTreeMap<String, RuleNode>,
     /// The keys of `wildcards` in file order, each with its compiled pattern.
     wildcard_order: Vec<(String, Wildcard)>,
+    /// An index over `wildcard_order`, built when it is first needed.
+    pieces: OnceLock<Box<PieceIndex>>,
     any: Option<Box<RuleNode>>,
 }
 
@@ -129,7 +133,7 @@ impl DomainRules {
                 ValueMatch::Any => branches.any.as_deref()?,
                 // Look up the pattern's own text as if it were a value. If `/api/*` matches the
                 // text `/api/v1/*`, it also matches every value that `/api/v1/*` does.
-                ValueMatch::Wildcard(pattern) => match branches.first_wildcard(pattern)? {
+                ValueMatch::Wildcard(pattern) => match branches.first_wildcard_by_index(pattern)? {
                     first if first == pattern => branches.wildcards.get(pattern)?,
                     earlier => return Some(earlier),
                 },
@@ -173,6 +177,17 @@ impl RuleBranches {
     fn first_wildcard(&self, value: &str) -> Option<&str> {
         let mut wildcards = self.wildcard_order.iter();
         let (text, _) = wildcards.find(|(_, pattern)| pattern.matches(value))?;
+        Some(text)
+    }
+
+    /// Like [`Self::first_wildcard`], but slower among a few wildcards, and far quicker among
+    /// thousands. Looking up each of those by a scan would take quadratic time.
+    fn first_wildcard_by_index(&self, value: &str) -> Option<&str> {
+        let texts = self.wildcard_order.iter().map(|(text, _)| text.as_str());
+        let index = self.pieces.get_or_init(|| Box::new(PieceIndex::new(texts)));
+        let positions = index.candidates(value).into_iter();
+        let mut candidates = positions.map(|position| &self.wildcard_order[position]);
+        let (text, _) = candidates.find(|(_, pattern)| pattern.matches(value))?;
         Some(text)
     }
 }
