@@ -1,6 +1,6 @@
 //! Narrows down which of many wildcards can match a text.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Files each pattern under one of its literal pieces, which every text that it matches contains.
 ///
@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 /// that has fewer patterns so far, so a piece that all patterns share selects few of them.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PieceIndex {
-    patterns_by_piece: HashMap<Box<[u8]>, Vec<usize>>,
+    patterns_by_piece: BTreeMap<Box<[u8]>, Vec<usize>>,
     piece_lengths: BTreeSet<usize>,
     /// Patterns such as `*`.
     without_piece: Vec<usize>,
