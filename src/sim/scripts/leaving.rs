@@ -123,7 +123,7 @@ pub(super) fn in_silence(world: &mut World) {
 }
 
 /// All but three nodes get the signal, and one of the three is too slow to copy anything. The two
-/// healthy ones end up with every slot.
+/// healthy ones get every slot without waiting for it.
 pub(super) fn beside_sick_node(world: &mut World) {
     let all = world.machines();
     let sick = all[0];
@@ -135,6 +135,14 @@ pub(super) fn beside_sick_node(world: &mut World) {
     }
 
     signal(world, leaving);
+    let healthy = [all[1], all[2]].map(|id| world.node_id(id).expect("the node has run"));
+    let have_every_slot = |world: &World| {
+        let mut configs = Slot::all().filter_map(|slot| world.chosen(slot));
+        configs.all(|config| healthy.iter().all(|&node| config.replicas.contains(node)))
+    };
+    if !world.run_until(3 * SECOND, have_every_slot) {
+        violation("leaving", "a move waits for the sick node");
+    }
     expect_exits(world, leaving);
     world.crash(sick, Crash::Kill);
     world.machine(sick).set_write_latency(0);

@@ -86,14 +86,16 @@ pub(crate) fn restarts_amid_blocked_moves(world: &mut World) {
 
 /// A node restarts while its slots wait to move to a new node that it cannot reach.
 pub(crate) fn restarts_amid_stuck_join(world: &mut World) {
+    // The new node tries its seeds in order, so the last one does not delay it.
+    let old = world.machines().pop().expect("there are nodes");
     let new = world.add_node();
-    disconnect(world, 1, &[new]);
-    world.run_for(5 * SECOND);
-    world.terminate(1);
-    if !world.run_until(3 * SECOND, |world| !world.is_stopping(1)) {
-        violation("availability", "node 1 cannot hand off");
+    disconnect(world, old, &[new]);
+    world.run_for(3 * SECOND);
+    world.terminate(old);
+    if !world.run_until(3 * SECOND, |world| !world.is_stopping(old)) {
+        violation("availability", format!("node {old} cannot hand off"));
     }
-    reconnect(world, 1, &[new]);
+    reconnect(world, old, &[new]);
 }
 
 /// Two new nodes lose contact with the cluster as soon as it has admitted them, and find each other.
