@@ -42,7 +42,13 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 const CREATE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A cluster dials a member that it has lost at least this often.
-const REDIAL_INTERVAL: Duration = Duration::from_secs(3);
+pub(crate) const REDIAL_INTERVAL: Duration = Duration::from_secs(3);
+
+const _: () = assert!(
+    CREATE_TIMEOUT.as_millis() > CONFIRM_TIMEOUT.as_millis()
+        && CREATE_TIMEOUT.as_millis() > REDIAL_INTERVAL.as_millis(),
+    "G4: the founder answers before the node that has asked it gives up"
+);
 
 /// Answers [`InitStep`]s on a node that does not belong to a cluster yet.
 #[derive(Debug)]

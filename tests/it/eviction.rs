@@ -60,7 +60,7 @@ async fn evicted_keys_keep_their_counts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn concurrent_reads_into_a_tiny_table_are_all_decided() {
     let sandbox = Sandbox::new(POLICIES);
-    sandbox.write_settings("[table]\nmax_keys = 16\n");
+    sandbox.write_settings(&SETTINGS.replace("1000", "16"));
     let mut command = sandbox.command(free_address(Ipv4Addr::LOCALHOST.into()));
     command.args(["--http", "127.0.0.1:0"]);
     let node = Node::start(command);

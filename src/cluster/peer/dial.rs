@@ -31,6 +31,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Ensures that a restarted peer is found within a second.
 pub(super) const MAX_REDIAL_BACKOFF: Duration = Duration::from_secs(1);
+const _: () = assert!(
+    2 * MAX_REDIAL_BACKOFF.as_millis() < crate::init::REDIAL_INTERVAL.as_millis(),
+    "G1: an empty node is dialled by its cluster before it may create a second one"
+);
 
 /// A connection that lasts this long resets the redial backoff.
 const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(2);

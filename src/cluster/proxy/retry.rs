@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select;
-use ratelimit_client::internal::{ForwardError, ForwardPermit, deadline_slack};
+use ratelimit_client::internal::{ForwardError, ForwardPermit, deadline_slack, response_margin};
 use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::{LASTING_OUTAGE_RETRY_MS, Outage, WireError};
 use ratelimit_core::routing::slot_map::SlotRoute;
@@ -388,6 +388,7 @@ impl RetryLoop {
 
             // Held from the first failure until the next attempt.
             let mut permit = None;
+            let margin = response_margin(job.remaining());
             let outcomes = match destination {
                 Destination::Remote(owner) => self.forward(&job, owner, &mut permit).await,
                 Destination::Local => self.execute_locally(&job).await,
@@ -398,6 +399,12 @@ impl RetryLoop {
             let is_overloaded = outcomes.iter().any(Outcome::is_overloaded);
             if let Some(results) = self.conclude(&mut job, outcomes) {
                 return results;
+            }
+
+            // An owner gives up on a late commit this long before the deadline. Sending the request
+            // again would only count it twice.
+            if job.remaining() <= margin && !is_overloaded {
+                return self.time_out(&job, destination).into();
             }
 
             // Every part is to be retried. Waiting takes room in the owner's bounded queue.

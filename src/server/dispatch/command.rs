@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{Either, select};
 use ratelimit_cluster::audit::key_change;
-use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, Hop};
+use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, Hop, with_margin};
 use ratelimit_core::protocol::client::{
     PolicyRef, RequestBody, ResponseBody, WaitContext, WaitRequest,
 };
@@ -207,7 +207,7 @@ async fn finish(
 ) -> ResponseBody {
     match pending {
         CommandResponse::Ready(response) => {
-            let timeout = dispatcher.commit_timeout(timeout);
+            let timeout = with_margin(timeout);
             dispatcher
                 .wait_durable(response.barriers(), 1, timeout)
                 .await;

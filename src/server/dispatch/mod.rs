@@ -33,7 +33,7 @@ use std::time::Duration;
 use std::{iter, mem};
 
 use ratelimit_cluster::audit::{Actor, Protocol};
-use ratelimit_cluster::proxy::{CommandResponse, Hop, with_margin};
+use ratelimit_cluster::proxy::{CommandResponse, Hop};
 use ratelimit_core::api;
 use ratelimit_core::api::{BoxFuture, DenialHints, KeyBackend, TokenKey};
 use ratelimit_core::protocol::admin::{ActivitySample, AdminRequest, AdminResponse, FailureReason};
@@ -474,17 +474,6 @@ impl Dispatcher {
             TokenKey::new(welcome.cluster, &welcome.key_secret)
         };
         self.inner.token_key.get_or_init(derive)
-    }
-
-    /// How much of a request's `timeout` its commit may take.
-    ///
-    /// A client must learn that a commit has failed before its own timeout, after which it may fail
-    /// open whatever the policy says. A forwarding node has left a margin already.
-    pub(crate) fn commit_timeout(&self, timeout: Duration) -> Duration {
-        match self.hop() {
-            Hop::Client => with_margin(timeout),
-            Hop::Relayed | Hop::Forwarded => timeout,
-        }
     }
 
     /// Waits for `barriers`, counting `checks` as in flight meanwhile.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::pin::pin;
 use std::time::Duration;
 
-use ratelimit_cluster::proxy::Hop;
+use ratelimit_cluster::proxy::{Hop, with_margin};
 use ratelimit_core::protocol::batch::{BatchedBody, read_request, read_request_id};
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
@@ -365,7 +365,9 @@ impl Group<'_> {
         dispatcher: &Dispatcher,
         read_at: MonoTime,
     ) -> Option<PartialResults> {
-        let deadline = |index| read_at.plus(dispatcher.commit_timeout(self.terms(index).timeout));
+        // The caller must get the verdict on a late commit before its own timeout. Otherwise a client
+        // may fail open whatever the policy says, and a forwarding node never learns of a stalled disk.
+        let deadline = |index| read_at.plus(with_margin(self.terms(index).timeout));
         let finish = pin!(batch?.finish_early(dispatcher, deadline));
         let failed = |_| PartialResults {
             results: vec![Err(WireError::Internal); self.checks.len()],
