@@ -260,7 +260,9 @@ async fn slow_writes_are_not_taken_for_overload() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn slow_writes_do_not_keep_new_connections_out() {
     const CHECKS: u64 = 600;
-    let sandbox = Sandbox::new(POLICIES).with_workers(1);
+    // The worker itself writes the grants that need no sync.
+    let policies = "[policy.api]\nlimit = \"3/hour\"\ndurability = \"process\"\n";
+    let sandbox = Sandbox::new(policies).with_workers(1);
     let machine = Machine::new();
     let mut command = sandbox.command(free_address(Ipv4Addr::LOCALHOST.into()));
     command.args(["--http", "127.0.0.1:0"]);

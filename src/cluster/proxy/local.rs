@@ -12,7 +12,7 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::runtime::spawn_blocking;
-use ratelimit_core::types::{Slot, max_queue_wait};
+use ratelimit_core::types::Slot;
 use ratelimit_engine::{
     CheckMode, CheckResult, Engine, GrantTracker, NoRoom, OnEvicted, PendingDecision,
     PendingResponse, WaitPermit,
@@ -157,9 +157,8 @@ impl LocalExecutor {
         let mut task = JoinSet::new();
         task.spawn(async move {
             let acquire = read_permits.acquire_owned();
-            let permit = tokio::time::timeout(max_queue_wait(timeout), acquire)
-                .await
-                .ok()?;
+            // Longer than in other queues, because one large batch can fill this one by itself.
+            let permit = tokio::time::timeout(timeout / 2, acquire).await.ok()?;
             set_started.store(true, Ordering::Release);
             spawn_blocking(move || {
                 let output = work(&*limiter);
