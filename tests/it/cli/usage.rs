@@ -81,6 +81,11 @@ fn usage_can_be_set_before_the_reset_day_but_a_grant_keeps_its_period() {
             quota_after("trial", day_first, &[check, set_day, set, check]),
         );
 
+        let for_a_while = &format!("temporary-{day}");
+        let [_, old_end] = quota_after("api", for_a_while, &[set]);
+        let [used, new_end] = quota_after("api", for_a_while, &[&format!("{set_day} --for 1h")]);
+        assert!(used == 900 && new_end >= old_end, "{day}");
+
         let granted = &format!("granted-{day}");
         let [_, old_end] = quota_after("api", granted, &[set, check]);
         let [used, new_end] = quota_after("api", granted, &[set_day]);

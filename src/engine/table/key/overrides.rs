@@ -1,7 +1,7 @@
 //! Setting and lifting a key's overrides and pauses.
 
 use ratelimit_algorithm::Layers;
-use ratelimit_core::policy::KeyOverride;
+use ratelimit_core::policy::{KeyOverride, OverrideLayer};
 
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
@@ -45,18 +45,30 @@ pub(crate) fn change_override(
     });
 
     let changed = EffectiveLimits::beneath_block(key, Some(index));
-    let is_enforced = !key.query.policy.shadow;
-    key.stripe.modify(index, |state| {
-        state.follow_calendar(is_enforced, &changed.context);
-    });
+    let replaced = before.into_iter().find(|old| old.layer() == layer);
+    let new = match change {
+        LayerChange::Set(value) => Some(value),
+        LayerChange::Lift(_) => None,
+    };
+    // A temporary calendar would end a period early, and not bring it back when it expires.
+    if layer == OverrideLayer::Permanent && calendar_of(replaced.as_ref()) != calendar_of(new) {
+        let is_enforced = !key.query.policy.shadow;
+        key.stripe.modify(index, |state| {
+            state.follow_calendar(is_enforced, &changed.context);
+        });
+    }
     // Convert now, even beneath a block: by the next check, the counts may have expired under
     // the old limits.
     records::refresh(key, index, &changed, Access::NotCounting);
-    let replaced = before.into_iter().find(|old| old.layer() == layer);
     // An admin's block does not replace an automatic one, but lies on top of it.
     let keeps_automatic = key.layers(Some(index)).has_several_blocks();
     let replaced = replaced.filter(|old| !(old.automatic && keeps_automatic));
     Ok((replaced, key.record_rewrite(index)))
+}
+
+/// The reset day and the time zone that a layer sets.
+fn calendar_of(layer: Option<&KeyOverride>) -> (Option<u8>, Option<&str>) {
+    layer.map_or((None, None), |it| (it.reset_day, it.timezone.as_deref()))
 }
 
 /// Pauses the key, unless it is `unlimited`. Returns how long this pause lasts, and the commit
