@@ -124,7 +124,8 @@ impl Drop for ForwardPermit {
 /// What has become of the attempts to connect to a peer.
 #[derive(Debug, Default)]
 struct DialHistory {
-    attempts: u64,
+    /// Whether the last connection was closed because the peer was unresponsive.
+    was_given_up: bool,
     /// When the first of the current series of attempts failed.
     down_since: Option<Duration>,
 }
@@ -185,7 +186,7 @@ impl PeerClient {
     /// A new connection does not clear a peer that has been given up before: one whose disk hangs
     /// still completes handshakes.
     pub fn seems_up(&self) -> bool {
-        if self.history.lock().attempts > 1 {
+        if self.history.lock().was_given_up {
             return self.is_up() && self.connection.has_responded();
         }
         match self.connection.health() {
@@ -358,7 +359,6 @@ impl Connector for PeerConnector {
     /// Restarts a stale attempt when the peer is reported alive, but only once: a slow peer may be
     /// reported alive again and again.
     async fn connect(&self) -> Result<EstablishedSession, ConnectError> {
-        self.history.lock().attempts += 1;
         let should_restart = async {
             tokio::time::sleep(STALE_ATTEMPT_AGE).await;
             self.connection.reconnect_requested().await;
@@ -380,6 +380,10 @@ impl Connector for PeerConnector {
             *down_since = Some(self.clock.now());
         }
         result
+    }
+
+    fn on_disconnected(&self) {
+        self.history.lock().was_given_up = self.connection.health() == Health::Unresponsive;
     }
 
     fn local_health_multiplier(&self) -> u32 {

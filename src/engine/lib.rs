@@ -76,7 +76,7 @@ pub use self::recovery::startup::{ClusterHooks, OpenedStore, open_store};
 pub use self::request::check::OnEvicted;
 pub use self::request::wait::{NoRoom, WaitMetrics, WaitPermit, WaitQueues, WaitRefusals};
 pub use self::response::{
-    CheckMode, CheckResult, CommitBarrier, CommitStatus, FailsOpen, GrantTracker,
+    CheckMode, CheckResult, CommitBarrier, CommitStatus, FailsOpen, GrantTracker, OWNER_SILENT,
     OWNER_UNREACHABLE, PendingDecision, PendingResponse, TIMED_OUT,
 };
 pub use self::state::quorum::{CommitQuorum, SyncDemand};

@@ -33,11 +33,17 @@ const _: () = assert!(
     "G15: clients tell a failover, which they wait for, from a lasting outage by this hint"
 );
 
-/// The error when a key's owner is unreachable, and nothing was counted. The node has already waited
-/// for a failover, or knows that none is coming.
+/// The error when a key's owner is unreachable, and nothing was counted. The node knows that no
+/// failover is coming.
 pub const OWNER_UNREACHABLE: WireError = WireError::CountsUnavailable {
     cause: Outage::OwnerUnreachable,
     retry_ms: LASTING_OUTAGE_RETRY_MS,
+};
+
+/// Like [`OWNER_UNREACHABLE`], while a failover may still be under way.
+pub const OWNER_SILENT: WireError = WireError::CountsUnavailable {
+    cause: Outage::OwnerUnreachable,
+    retry_ms: OUTAGE_RETRY_MS,
 };
 
 /// The error for a check whose time is up although nothing points to an outage. Nothing was counted.

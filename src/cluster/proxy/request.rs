@@ -9,8 +9,8 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame;
 use ratelimit_engine::{
-    CheckMode, CheckResult, CommitBarrier, GrantTracker, OWNER_UNREACHABLE, OnEvicted,
-    PendingDecision, PendingResponse, TIMED_OUT,
+    CheckMode, CheckResult, CommitBarrier, GrantTracker, OWNER_SILENT, OWNER_UNREACHABLE,
+    OnEvicted, PendingDecision, PendingResponse, TIMED_OUT,
 };
 
 use super::local::LocalLimiter;
@@ -30,6 +30,8 @@ pub(super) enum SideEffect {
 pub(super) enum Failure {
     /// There is evidence that its owner is out of service.
     Outage,
+    /// The same, and no failover is expected any more.
+    LastingOutage,
     /// Its time is up, and nothing else is known to be wrong.
     Timeout,
 }
@@ -42,7 +44,10 @@ impl Failure {
             limiter.record_replaced_grant(false);
             return Err(TIMED_OUT);
         }
-        limiter.owner_unreachable(check)
+        match limiter.owner_unreachable(check) {
+            Err(OWNER_UNREACHABLE) if self == Self::Outage => Err(OWNER_SILENT),
+            result => result,
+        }
     }
 }
 
@@ -300,7 +305,8 @@ impl Request for Command {
                     Some(_) => ResponseBody::unreserved(decision),
                     None => ResponseBody::Decisions(vec![Ok(decision)]),
                 }),
-            _ if failure == Failure::Outage => Err(OWNER_UNREACHABLE),
+            _ if failure == Failure::Outage => Err(OWNER_SILENT),
+            _ if failure == Failure::LastingOutage => Err(OWNER_UNREACHABLE),
             // A caller may fail open on `DeadlineExceeded`, whatever the policy says.
             command if command.claimed_check().is_some() => Err(TIMED_OUT),
             _ => Err(WireError::DeadlineExceeded),

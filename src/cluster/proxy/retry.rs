@@ -14,8 +14,8 @@
 //! unreachable and [will not be replaced].
 //!
 //! When the time is up, the policy's `on_failure` applies only on evidence of an outage: the owner
-//! has left pings or a handshake unanswered, it has reported an outage, or the slot is not served. Any
-//! other timeout is an error, because a flood can cause it.
+//! has left pings or a handshake unanswered, or it has reported an outage. Any other timeout is an
+//! error, because a flood or a hand-off can cause it.
 //!
 //! Only the first attempt of a check goes through [its zone's replica].
 //!
@@ -577,6 +577,7 @@ impl RetryLoop {
         let mut results = Vec::with_capacity(outcomes.len());
         let mut retry = Vec::new();
         let mut failed = Vec::new();
+        let mut timed_out = Vec::new();
         let mut shed = Vec::new();
         let is_overloaded = outcomes.iter().any(Outcome::is_overloaded);
         let may_queue = is_overloaded && !job.queue_time_left().is_zero();
@@ -592,6 +593,10 @@ impl RetryLoop {
                     job.has_met_outage = true;
                     retry.push(position);
                 }
+                Outcome::Final(Err(WireError::CountsUnavailable {
+                    cause: Outage::Timeout,
+                    ..
+                })) if part.in_doubt => timed_out.push(position),
                 // After an attempt that may have taken effect, no error may claim that none did.
                 // That includes a settlement that finds its reservation closed.
                 Outcome::Final(Err(
@@ -623,8 +628,14 @@ impl RetryLoop {
         if retry.len() == job.parts.len() {
             return None;
         }
-        let give_up = |job| self.give_up(job, Failure::Outage);
-        results.extend(job.select(&failed).iter().flat_map(give_up));
+        for (positions, failure) in [
+            (failed, Failure::LastingOutage),
+            (timed_out, Failure::Timeout),
+        ] {
+            if let Some(job) = job.select(&positions) {
+                results.extend(self.give_up(&job, failure));
+            }
+        }
         results.extend(job.select(&shed).iter().flat_map(|job| self.shed(job)));
         let remaining = job.select(&retry).map(|job| self.task(job));
         Some(DeferredResults {
@@ -646,17 +657,17 @@ impl RetryLoop {
         job: &Job<R>,
         destination: Destination,
     ) -> Vec<(usize, Result<R::Response, WireError>)> {
-        let seems_up = match destination {
-            Destination::Remote(owner) => self.forwarder.seems_up(owner),
-            Destination::Local => true,
-            Destination::Unserved | Destination::Nowhere => false,
+        let failure = match destination {
+            Destination::Nowhere => Failure::LastingOutage,
+            Destination::Remote(owner) if !self.forwarder.seems_up(owner) => Failure::Outage,
+            _ if job.has_met_outage => Failure::Outage,
+            Destination::Remote(_) | Destination::Local | Destination::Unserved => Failure::Timeout,
         };
-        if seems_up && !job.has_met_outage {
-            return self.give_up(job, Failure::Timeout);
+        if failure != Failure::Timeout || destination == Destination::Unserved {
+            self.forwarder
+                .record_timeout(destination.remote(), job.parts.len());
         }
-        self.forwarder
-            .record_timeout(destination.remote(), job.parts.len());
-        self.give_up(job, Failure::Outage)
+        self.give_up(job, failure)
     }
 
     fn give_up<R: Request>(

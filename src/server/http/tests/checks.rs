@@ -357,7 +357,7 @@ async fn problems_have_their_retry_time_once_in_the_body() {
     let batch = server.post("/v1/batch", &batch.to_string()).await;
     for problem in [&single.json(), &batch.json()["results"][0]] {
         assert_eq!(problem["code"], "counts-unavailable");
-        assert_eq!(problem["retry_after_ms"], 200);
+        assert_eq!(problem["retry_after_ms"], 1000);
     }
 
     let denied = server.post("/v1/check/deny", r#"{"key":"k"}"#).await;

@@ -42,7 +42,7 @@ async fn checks_follow_a_frozen_slot_to_its_new_owner() {
 }
 
 #[tokio::test]
-async fn waiting_for_a_slot_times_out() {
+async fn waiting_for_a_slot_times_out_and_is_no_outage() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
     let one = cluster.node(1);
     one.backend.freeze(10);
@@ -50,7 +50,7 @@ async fn waiting_for_a_slot_times_out() {
     for key in ["10:a", "90:b"] {
         for hop in [Hop::Client, Hop::Forwarded] {
             let results = one.decide(&[key], SHORT, hop).await;
-            assert_eq!(results, [UNAVAILABLE]);
+            assert_eq!(results, [Err(ratelimit_engine::TIMED_OUT)]);
         }
     }
     assert_eq!(one.forwarder.counts().owner_wait_timeouts, 4);
