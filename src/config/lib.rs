@@ -25,7 +25,7 @@ pub use log::{LogError, LogFormat, parse_level};
 pub use node::{
     AfterPowerLoss, ClockConfig, ClusterConfig, HttpConfig, LogConfig, NodeConfig, NodeFlags,
     NodeSources, RespConfig, ServerConfig, StorageConfig, TableConfig, TokenConfig, UdpConfig,
-    WaitersConfig, add_start_tokens, has_required_token,
+    WaitersConfig, add_start_tokens, has_required_token, parse_key_source,
 };
 pub use policies::implies as limit_implies;
 pub use policies::{MAX_POLICY_TEXT_BYTES, PolicyFile, render_policies};

@@ -20,6 +20,7 @@ mod durability;
 mod environment;
 mod eviction;
 mod fixtures;
+mod forward_auth;
 mod http;
 mod https;
 mod idle_connections;

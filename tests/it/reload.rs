@@ -346,3 +346,33 @@ async fn reloads_never_cause_over_admission() {
     assert_eq!(crate::support::violations(&granted, 2_000_000_000, 20), []);
     assert!(granted.len() >= 20, "{} granted", granted.len());
 }
+
+#[test]
+fn a_reload_names_the_changed_settings_that_need_a_restart() {
+    const RESTART: &str = "restart the node to apply these changed settings: ";
+    let sandbox = Sandbox::new(&policy("5/hour"));
+    let settings = "log.format = 'json'\n[http]\nlisten = '127.0.0.1:0'\n";
+    // `start` has defaults of its own, which are no changes.
+    let mut start = Command::new(ratelimitd());
+    start.args(["start", "--listen", "127.0.0.1:0", "--config"]);
+    start.arg(sandbox.settings()).env_remove("RUST_LOG");
+    start.arg("--data-dir").arg(sandbox.data());
+    start.env("HOME", sandbox.settings().parent().unwrap());
+
+    for command in [start, sandbox.command(([127, 0, 0, 1], 0).into())] {
+        sandbox.write_settings(settings);
+        std::fs::remove_dir_all(sandbox.data()).ok();
+        let node = Node::start(command);
+        log_after(&node, "policies reloaded", || node.signal("HUP"));
+        assert!(!node.log().snapshot().contains(RESTART));
+
+        let changes = "deny_status = 403\nallow_anonymous = true\n[table]\nmax_memory = '1 GiB'";
+        sandbox.write_settings(&format!("{settings}{changes}"));
+        let line = log_after(&node, RESTART, || node.signal("HUP"));
+        let (_, keys) = line.split_once(RESTART).unwrap();
+        assert!(
+            keys.starts_with("http.deny_status, table.max_memory"),
+            "{line}"
+        );
+    }
+}

@@ -7,6 +7,7 @@
 mod checks;
 mod environment;
 mod flags;
+mod restart;
 mod sections;
 #[cfg(test)]
 mod tests;
@@ -29,6 +30,7 @@ pub use sections::{
 use serde::{Deserialize, Deserializer};
 use strum::{IntoStaticStr, VariantArray};
 use toml::de::{DeTable, DeValue};
+pub use values::parse_key_source;
 
 use super::diagnostic::{ConfigError, Diagnostic, Validated};
 use super::source::{Reporter, SourceFile, Span, TableKeys};
@@ -197,15 +199,7 @@ impl NodeSources {
         }
 
         config.create = true;
-        if !origins.is_set("follow_policies") {
-            config.follow_policies = true;
-        }
-        if !origins.is_set("policies") {
-            config.policies = config.data_dir.join(POLICY_FILE);
-        }
-
-        let default_address = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_HTTP_PORT));
-        config.http.listen.get_or_insert(default_address);
+        config.add_start_defaults(&origins);
         add_start_tokens(&mut config, require_token);
 
         check_loaded(config, &origins)
@@ -218,7 +212,7 @@ impl NodeSources {
         self.flags.config.is_some() || is_in_environment
     }
 
-    /// Reads the settings of a running node again, to reload its tokens.
+    /// Reads the settings of a running node again, for a reload.
     ///
     /// They are not validated as a whole. Otherwise the last client token of a public Redis port
     /// could not be revoked.
@@ -227,6 +221,16 @@ impl NodeSources {
     /// Returns [`ConfigError`] if the file is unreadable, or a key or a value is invalid.
     pub fn reread(&self) -> Result<NodeConfig, ConfigError> {
         self.merge().map(|(config, _)| config)
+    }
+
+    /// Like [`Self::reread`], with the defaults of [`Self::load_for_start`] other than its tokens.
+    ///
+    /// # Errors
+    /// As for [`Self::reread`].
+    pub fn reread_for_start(&self) -> Result<NodeConfig, ConfigError> {
+        let (mut config, origins) = self.merge()?;
+        config.add_start_defaults(&origins);
+        Ok(config)
     }
 
     /// Combines the file, the variables and the flags, without validating the result as a whole.
@@ -292,6 +296,17 @@ impl NodeConfig {
     pub fn advertised_address(&self) -> Option<String> {
         let listen = (!self.listen.ip().is_unspecified()).then(|| self.listen.to_string());
         self.cluster.advertise.clone().or(listen)
+    }
+
+    fn add_start_defaults(&mut self, origins: &Origins) {
+        if !origins.is_set("follow_policies") {
+            self.follow_policies = true;
+        }
+        if !origins.is_set("policies") {
+            self.policies = self.data_dir.join(POLICY_FILE);
+        }
+        let default_address = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_HTTP_PORT));
+        self.http.listen.get_or_insert(default_address);
     }
 
     /// Resolves the paths that `environment` has not set against `base`.

@@ -155,8 +155,8 @@ pub(super) fn key_from<'de, D: Deserializer<'de>>(de: D) -> Result<Vec<KeyFrom>,
 
     let sources = match Sources::deserialize(de) {
         Ok(Sources::One(text)) if text == "request" => Some(Vec::new()),
-        Ok(Sources::One(text)) => key_source(&text).map(|source| vec![source]),
-        Ok(Sources::List(texts)) => texts.iter().map(|text| key_source(text)).collect(),
+        Ok(Sources::One(text)) => parse_key_source(&text).map(|source| vec![source]),
+        Ok(Sources::List(texts)) => texts.iter().map(|text| parse_key_source(text)).collect(),
         Err(_) => None,
     };
     sources.ok_or_else(|| {
@@ -167,7 +167,8 @@ pub(super) fn key_from<'de, D: Deserializer<'de>>(de: D) -> Result<Vec<KeyFrom>,
     })
 }
 
-fn key_source(text: &str) -> Option<KeyFrom> {
+/// Parses one source of `key_from`, such as `header:x-api-key`.
+pub fn parse_key_source(text: &str) -> Option<KeyFrom> {
     let header = |name: &str| is_header_name(name.trim()).then(|| name.trim().to_ascii_lowercase());
     match text.split_once(':') {
         Some(("header", name)) => header(name).map(KeyFrom::Header),

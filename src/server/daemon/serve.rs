@@ -42,8 +42,8 @@ pub(crate) struct InternalOptions {
 pub(crate) struct TokenSource<'a> {
     /// Whether the settings come from a `node.toml`. If not, a reload finds no new entries.
     pub(crate) has_config_file: bool,
-    /// Reads the entries again, on SIGHUP.
-    pub(crate) reread: &'a dyn Fn() -> anyhow::Result<HttpConfig>,
+    /// Reads the settings again, on SIGHUP.
+    pub(crate) reread: &'a dyn Fn() -> anyhow::Result<NodeConfig>,
     /// Called with the entries once they are in effect, after a start and after a reload.
     pub(crate) on_applied: &'a dyn Fn(&HttpConfig),
 }
@@ -65,14 +65,14 @@ pub(crate) fn run(
 
     let tokens = TokenSource {
         has_config_file: sources.has_file(),
-        reread: &|| Ok(reread(&sources)?.http),
+        reread: &|| reread(&sources),
         on_applied: &|_| {},
     };
     run_node(settings, internal, &tokens, listener, |_, _| {})
 }
 
 /// Reads the settings of a running node again.
-pub(crate) fn reread(sources: &NodeSources) -> anyhow::Result<NodeConfig> {
+fn reread(sources: &NodeSources) -> anyhow::Result<NodeConfig> {
     sources
         .reread()
         .map_err(|error| explain(error, &Need::of_flags(&sources.flags)))
@@ -94,6 +94,7 @@ pub(crate) fn run_node(
     if !internal.is_supervised {
         warn(&settings.warnings);
     }
+    let started_with = settings.value.clone();
     let Step::Done(prepared) = listener.run_step(move || prepare(settings.value))? else {
         return Ok(());
     };
@@ -108,6 +109,7 @@ pub(crate) fn run_node(
     let mut tokens = TokenReloader {
         source: token_source,
         current: config.http.clone(),
+        started_with,
     };
     let mut inherited_tokens = None;
     loop {
@@ -391,6 +393,8 @@ struct TokenReloader<'a> {
     source: &'a TokenSource<'a>,
     /// Has the entries that are in effect.
     current: HttpConfig,
+    /// The settings as they were read, before the node completed them.
+    started_with: NodeConfig,
 }
 
 impl TokenReloader<'_> {
@@ -411,7 +415,9 @@ impl TokenReloader<'_> {
                 .map_err(|error| explain(error, &Need::of_http(config)))
         };
         match (self.source.reread)() {
-            Ok(config) => {
+            Ok(settings) => {
+                warn_of_ignored_changes(&self.started_with, &settings);
+                let config = settings.http;
                 let are_tokens_used = reload(&config)?;
                 (self.source.on_applied)(&config);
                 self.current = config;
@@ -424,6 +430,14 @@ impl TokenReloader<'_> {
                 Err(error.context("only the files of the old entries were read again"))
             }
         }
+    }
+}
+
+fn warn_of_ignored_changes(started_with: &NodeConfig, settings: &NodeConfig) {
+    let keys = started_with.changes_that_need_a_restart(settings);
+    if !keys.is_empty() {
+        let keys = keys.join(", ");
+        tracing::warn!("restart the node to apply these changed settings: {keys}");
     }
 }
 

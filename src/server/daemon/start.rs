@@ -46,12 +46,15 @@ pub(crate) fn run(
     let is_first_run = settings.value.create;
     let data_dir = settings.value.data_dir.clone();
     let reread = || {
-        let mut config = serve::reread(&sources)?;
-        // The running node keeps its directory, whatever the file says by now.
-        config.data_dir.clone_from(&data_dir);
+        let mut config = sources
+            .reread_for_start()
+            .map_err(|error| explain(error, &Need::of_flags(&sources.flags)))?;
+        // The tokens stay in the running node's directory, whatever the file says by now.
+        let named_dir = std::mem::replace(&mut config.data_dir, data_dir.clone());
         add_start_tokens(&mut config, arguments.require_token);
         create_tokens(&config).map_err(|error| explain(error, &Need::of_node(&config)))?;
-        Ok(config.http)
+        config.data_dir = named_dir;
+        Ok(config)
     };
     let tokens = TokenSource {
         has_config_file: sources.has_file(),

@@ -230,7 +230,7 @@ fn last_entry(
     address.map(Some).ok_or_else(|| {
         bad_request(format!(
             "entry {position} from the end of the header {name} is not an IP address; check \
-             key_from and trusted_proxies in node.toml"
+             key_from and trusted_proxies"
         ))
     })
 }

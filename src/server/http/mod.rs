@@ -290,6 +290,7 @@ impl HttpFrontend {
 
         let mut routes = Routes::new();
         checks::add_routes(&mut routes, api);
+        api::forward_auth::add_routes(&mut routes, api);
         reservations::add_routes(&mut routes, api);
         charges::add_routes(&mut routes, api);
         keys::add_routes(&mut routes, api);

@@ -330,7 +330,7 @@ fn parse_bool(name: &str, text: &str) -> Result<bool, ApiError> {
         .map_err(|_| bad_request(format!("`{name}` must be true or false")))
 }
 
-fn parse_u64(name: &str, text: &str) -> Result<u64, ApiError> {
+pub(super) fn parse_u64(name: &str, text: &str) -> Result<u64, ApiError> {
     match text.parse() {
         Ok(number) if !text.starts_with('+') => Ok(number),
         _ => Err(bad_request(format!(

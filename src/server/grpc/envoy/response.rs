@@ -201,14 +201,21 @@ pub(super) fn build_response(
     style: HeaderStyle,
 ) -> RateLimitResponse {
     fail_point(FailPoint::Render);
+    // Envoy's own headers describe the limit with the fewest permits left, even if another has denied
+    // the request. With 58 requests and 4,000 credits left, a cost of 6,000 must show the credits.
+    let denials = outcomes.iter().filter(|outcome| outcome.over_limit);
+    let left_at_denial = denials.map(|outcome| outcome.remaining).min();
+    let into_status = |mut outcome: DescriptorOutcome| {
+        if !outcome.over_limit && left_at_denial.is_some_and(|left| outcome.remaining <= left) {
+            outcome.limit = None;
+        }
+        outcome.into_status()
+    };
     RateLimitResponse {
-        overall_code: status_code(outcomes.iter().any(|outcome| outcome.over_limit)),
+        overall_code: status_code(left_at_denial.is_some()),
         response_headers_to_add: response_headers(&outcomes, style),
         dynamic_metadata: outage_metadata(&outcomes),
-        statuses: outcomes
-            .into_iter()
-            .map(DescriptorOutcome::into_status)
-            .collect(),
+        statuses: outcomes.into_iter().map(into_status).collect(),
     }
 }
 

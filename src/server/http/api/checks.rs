@@ -11,9 +11,8 @@ use ratelimit_core::api::MAX_ATOMIC_CHECKS;
 use ratelimit_core::protocol::client::{CheckRequest, MAX_BATCH_SIZE, PolicyKey};
 use ratelimit_engine::CheckMode;
 
-use super::atomic;
 use super::waiter::{WaitParams, Waiter};
-use super::{ApiRequest, ApiResult, RestApi, policy_ref, validate_id};
+use super::{ApiRequest, ApiResult, RestApi, atomic, forward_auth, policy_ref, validate_id};
 use crate::auth::Permission;
 use crate::http::bodies::{
     BatchBody, BatchResult, BatchResults, CheckBody, ChecksBody, DEFAULT_COST, KeyField, PeekBody,
@@ -55,6 +54,7 @@ pub(in crate::http) enum CheckOperation {
     Single,
     Atomic,
     Batch,
+    ForwardAuth,
 }
 
 impl CheckOperation {
@@ -64,6 +64,9 @@ impl CheckOperation {
             (&Method::POST, "/v1/batch") => Some(Self::Batch),
             // Over HTTP/2, it is the router that drops the body of the response.
             (&Method::HEAD, _) if request.version() == Version::HTTP_2 => None,
+            (&Method::GET | &Method::HEAD, path) if path.starts_with(forward_auth::PREFIX) => {
+                Some(Self::ForwardAuth)
+            }
             (&Method::GET | &Method::HEAD, path) => {
                 let policy = path.strip_prefix("/v1/check/")?;
                 let is_segment = !policy.is_empty() && !policy.contains('/');
@@ -84,6 +87,7 @@ impl CheckOperation {
             Self::Single => Box::pin(check(request, head.method, body)).await,
             Self::Atomic => Box::pin(check_all(request, body)).await,
             Self::Batch => Box::pin(batch(request, body)).await,
+            Self::ForwardAuth => Box::pin(forward_auth::check(request)).await,
         }
     }
 }

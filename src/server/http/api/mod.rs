@@ -3,6 +3,7 @@
 mod atomic;
 pub(super) mod charges;
 pub(super) mod checks;
+pub(super) mod forward_auth;
 pub(super) mod keys;
 pub(super) mod listings;
 pub(super) mod overrides;
@@ -157,8 +158,15 @@ impl ApiRequest {
 
     /// Returns the key for a check that does not name one.
     fn default_key(&self, policy: &PolicyRef<'_>) -> Result<CheckKey<'_>, ApiError> {
+        self.key_from(&self.api.key_source, policy)
+    }
+
+    fn key_from(
+        &self,
+        source: &KeySource,
+        policy: &PolicyRef<'_>,
+    ) -> Result<CheckKey<'_>, ApiError> {
         let is_shadow = || self.dispatcher.policies(|it| it.is_enforced(policy)) == Ok(false);
-        let source = &self.api.key_source;
         source.extract(&self.headers, self.remote, is_shadow)
     }
 

@@ -1,0 +1,77 @@
+//! `/v1/forward-auth`, where the URL has a proxy's settings.
+
+use crate::support::http::get;
+use crate::support::{Cluster, Production};
+
+const POLICIES: &str = "policy.api.limit = '1/hour'\npolicy.other.limit = '100/hour'";
+
+const BY_ADDRESS: &str = "/v1/forward-auth/policy=api&key_from=client-address";
+
+/// These are meant for callers of `/v1/check`.
+const NODE_SETTINGS: &str = "[http]
+    listen = '127.0.0.1:0'
+    deny_status = 418
+    key_from = 'header:x-user'
+";
+
+#[tokio::test]
+async fn only_the_settings_in_the_path_choose_the_key_and_the_status() {
+    let cluster = Cluster::start_with(1, 1, POLICIES, NODE_SETTINGS).await;
+    let node = cluster.http(0);
+    let client = ["X-Forwarded-For: 6.6.6.6, 192.0.2.1", "X-User: ann"];
+    let status = |appended: &str| get(node, &format!("{BY_ADDRESS}{appended}"), &client).status;
+    assert_eq!(status(""), 200);
+
+    // What a proxy may append from its client's request.
+    for appended in [
+        "",
+        "/",
+        "?key=new&cost=0",
+        "?key_from=header:x-user&deny_status=404&trusted_proxies=2",
+        "/&trusted_proxies=2",
+        "/policy=other&key_from=header:x-user",
+        "/../policy=other&key_from=header:x-user",
+        "/%ff?%ff",
+    ] {
+        assert_eq!(status(appended), 429, "{appended}");
+    }
+
+    assert_eq!(status("&trusted_proxies=2"), 200, "another address");
+    let denied = get(node, &format!("{BY_ADDRESS}&deny_status=403"), &client);
+    assert_eq!((denied.status, denied.body.as_str()), (403, ""));
+    assert!(denied.number("retry-after") > 0);
+    let plain_check = || get(node, "/v1/check/api", &client).status;
+    assert_eq!([plain_check(), plain_check()], [200, 418]);
+}
+
+#[tokio::test]
+async fn invalid_settings_are_explained_and_count_nothing() {
+    let token = Production::CLIENT_TOKEN;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, token).unwrap();
+    let file = file.path().display();
+    let settings = format!("{NODE_SETTINGS}[[http.tokens]]\nfile = '{file}'\nrole = 'client'\n");
+    let cluster = Cluster::start_with(1, 1, POLICIES, &settings).await;
+    let authorization = format!("Authorization: Bearer {token}");
+    let headers = [authorization.as_str(), "X-Forwarded-For: 192.0.2.1"];
+    let check = |path: &str| get(cluster.http(0), path, &headers);
+
+    for (appended, advice) in [
+        ("&deny_status=200", "from 400 to 599"),
+        ("&retry_status=204", "from 400 to 599"),
+        ("&deny_status=403&deny_status=401", "at most one each"),
+        ("&trusted_proxies=17", "from 0 to 16"),
+        ("&cost=0", "unexpected `cost`"),
+        ("&key_from=forwarded", "for each limit"),
+        ("&policy=other", "for each limit"),
+        (",cookie", "header:NAME"),
+        (",header:X-Forwarded-For", "choose their own key"),
+        (",header:Authorization", "the proxy's token"),
+    ] {
+        let reply = check(&format!("{BY_ADDRESS}{appended}"));
+        assert_eq!(reply.status, 400, "{appended}");
+        assert!(reply.body.contains(advice), "{reply:?}");
+    }
+    assert_eq!(get(cluster.http(0), BY_ADDRESS, &headers[1..]).status, 401);
+    assert_eq!(check(BY_ADDRESS).status, 200);
+}
