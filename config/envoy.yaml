@@ -12,7 +12,8 @@ static_resources:
                 "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
                 stat_prefix: ingress
                 # Take the client address from the connection, because X-Forwarded-For can be forged.
-                # Behind N other proxies, add `xff_num_trusted_hops: N`, or all clients share one address.
+                # Behind a load balancer, add `xff_num_trusted_hops: N`, or all clients share one address.
+                # N is the number of addresses that it appends: 2 for Google's, and 1 for most others.
                 use_remote_address: true
                 # Normalize paths, or `//login`, `/%2Flogin` and `/%6cogin` would bypass the limit on
                 # `/login`. Remove the third line if your path segments contain `%2F`.
@@ -80,7 +81,8 @@ static_resources:
                               - name: envoy.retry_host_predicates.previous_hosts
                                 typed_config:
                                   "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate
-                  # Put a login's filter here. Further up, it could remove a header that a limit needs.
+                  # Put a cache's filter here, or its hits are not counted.
+                  # Put a login's filter here too. Further up, it could remove a header that a limit needs.
                   # It must come first only if a limit counts something that it adds, such as a user's ID.
                   - name: envoy.filters.http.router
                     typed_config:

@@ -100,7 +100,7 @@ def check_through_proxy(address, policy, key):
 
 class Nodes(Cluster):
     def __init__(self, binaries, core, share):
-        super().__init__(binaries, nodes=3, replicas=3, settings=proxy.NODE_SETTINGS)
+        super().__init__(binaries, nodes=3, replicas=3)
         self.policy = POLICIES
         self.core = core
         self.share = share

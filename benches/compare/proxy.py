@@ -6,9 +6,6 @@ import re
 
 from harness import HOST, ROOT, BenchError, Server, connect_tcp, free_ports, run
 
-# The settings of the nodes that the recipe needs.
-NODE_SETTINGS = '[http]\ndeny_status = 403\nkey_from = "header:x-api-key"\n'
-
 OUTCOMES = {200: "allowed", 429: "denied"}
 
 
@@ -16,6 +13,8 @@ def recipe(address, nodes, cores):
     """Returns the recipe for nodes that share so many cores. A request's `Host` names its policy."""
     page = (ROOT / "src/docs/guides/reverse-proxies.md").read_text()
     text = page.split("```nginx\n")[1].split("```")[0]
+    # With a variable in the URL, nginx would demand a CA for this.
+    check = (ROOT / "config/nginx/check.conf").read_text().replace("proxy_ssl_verify on;", "")
     share = cores / len(nodes)
     text = re.sub(r"max_conns=(\d+)", lambda found: f"max_conns={round(int(found[1]) * share)}", text)
     for old, new in {
@@ -23,9 +22,9 @@ def recipe(address, nodes, cores):
         "# server 10.0.0.2:7480": f"server {nodes[1]}",
         "# server 10.0.0.3:7480": f"server {nodes[2]}",
         "listen 8080": f"listen {address} backlog=4096",
-        "/v1/check/api": "/v1/check/$http_host",
-        # With a variable in the URL, nginx would demand a CA for this.
-        "proxy_ssl_verify on;": "",
+        "include ratelimit/check.conf;": check,
+        "include ratelimit/": f"include {ROOT}/config/nginx/",
+        "policy=api&key_from=client-address": "policy=$http_host&key_from=header:x-api-key",
         # This stands in for the application, and costs next to nothing.
         "proxy_pass http://127.0.0.1:8000": "empty_gif",
     }.items():

@@ -162,6 +162,13 @@ impl Connection {
         tokio::time::timeout(HANG_TIMEOUT, self.read_head_and_body()).await?
     }
 
+    /// Reads until the server closes the connection. A chunked body keeps its framing.
+    pub(crate) async fn read_last_reply(mut self) -> std::io::Result<Reply> {
+        let mut response = Vec::new();
+        tokio::time::timeout(HANG_TIMEOUT, self.0.read_to_end(&mut response)).await??;
+        Reply::parse(&String::from_utf8_lossy(&response))
+    }
+
     async fn read_head_and_body(&mut self) -> std::io::Result<Reply> {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
