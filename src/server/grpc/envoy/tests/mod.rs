@@ -264,7 +264,7 @@ async fn hits_come_from_the_descriptor_or_the_request_and_can_be_refunded() {
             (
                 &["remote_address=1 hits:5 refund", "bot=1"],
                 0,
-                "OVER: ok 0/10 DAY, over 0/0 DAY",
+                "OVER: ok, over 0/0 DAY",
             ),
         ],
     )
@@ -334,11 +334,7 @@ async fn hits_that_are_a_cost_join_the_atomic_check() {
                 "OK: ok 4/10 DAY, ok 2/3 HOUR",
             ),
             // A denial counts nothing, whichever descriptor causes it.
-            (
-                &["weighted=a hits:5", login],
-                0,
-                "OVER: over 4/10 DAY, ok 2/3 HOUR",
-            ),
+            (&["weighted=a hits:5", login], 0, "OVER: over 4/10 DAY, ok"),
             (&["weighted=a hits:500"], 0, "OVER: over 4/10 DAY"),
             (
                 &["weighted=a hits:1", login],
