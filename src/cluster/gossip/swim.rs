@@ -57,6 +57,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a suspect has to refute the suspicion: 15 gossip rounds, which is ample even with 10 %
 /// packet loss.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(3);
+const _: () = assert!(
+    3 * PROBE_TIMEOUT.as_millis() <= PROBE_PERIOD.as_millis()
+        && PROBE_PERIOD.as_millis() < SUSPICION_TIMEOUT.as_millis(),
+    "G14: a late echo declares no node down before indirect probes and a refutation have had time"
+);
 
 /// A suspicion this old has outlasted its timeout at the highest local health multiplier. Only the
 /// accuser has a timer for it, which is lost if the accuser stops or renews its identity.

@@ -5,9 +5,17 @@ use std::time::Duration;
 
 use ratelimit_core::types::{MonoTime, Slot, SlotSet};
 
+use super::FREEZE_REPLICATION_TIMEOUT;
+use super::adoption::COMMIT_WAIT;
+
 /// After this long without being served, a slot counts as unavailable and its checks stop waiting
 /// for it. Longer than an owner needs to take a slot back after a failed hand-off.
 const UNAVAILABLE_AFTER: Duration = Duration::from_secs(5);
+const _: () = assert!(
+    FREEZE_REPLICATION_TIMEOUT.as_millis() + COMMIT_WAIT.as_millis()
+        < UNAVAILABLE_AFTER.as_millis(),
+    "G14: the waits of a hand-off make no slot fail open"
+);
 
 /// The freezes that have ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ratelimit_core::protocol::replicas::ReplicaLink;
+use ratelimit_core::telemetry::Lateness;
 use ratelimit_core::types::{
     DurabilityLevel, Epoch, MAX_REPLICAS, MonoTime, NodeId, Position, Slot, SlotArray, SlotConfig,
     SlotSet,
@@ -38,6 +39,10 @@ const GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// An outage that has lasted for this many ticks, which is three seconds or more, is no mere failover.
 const LASTING_OUTAGE_TICKS: u32 = 60;
+const _: () = assert!(
+    GRACE_PERIOD.as_millis() < LASTING_OUTAGE_TICKS as u128 * Lateness::INTERVAL.as_millis(),
+    "G15: callers wait for a replica that only has to reconnect"
+);
 
 /// A replica or learner of a served slot.
 #[derive(Debug, Clone, Copy)]
