@@ -330,7 +330,9 @@ impl CallDriver {
             RequestBody::Wait { request, context } => {
                 self.wait(request, *context, slot, options).await
             }
-            RequestBody::Usage { .. } | RequestBody::GetOverride { .. } => {
+            RequestBody::Usage { .. }
+            | RequestBody::GetOverride { .. }
+            | RequestBody::Explain { .. } => {
                 self.command(RequestClass::Repeatable, slot, body, options)
                     .await
             }
@@ -362,7 +364,9 @@ impl CallDriver {
                     }
                     RequestBody::SetOverride { .. }
                     | RequestBody::PatchOverride { .. }
+                    | RequestBody::PatchOverrideIf { .. }
                     | RequestBody::DeleteOverride { .. }
+                    | RequestBody::DeleteOverrideIf { .. }
                     | RequestBody::LiftDenialBlock { .. }
                     | RequestBody::Pause { .. } => Some(Revocation::Refund),
                     _ => None,

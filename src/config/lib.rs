@@ -28,7 +28,9 @@ pub use node::{
     WaitersConfig, add_start_tokens, has_required_token,
 };
 pub use policies::implies as limit_implies;
-pub use policies::{MAX_POLICY_TEXT_BYTES, PolicyFile, render_policies};
+pub use policies::{
+    MAX_POLICY_TEXT_BYTES, PolicyFile, file_override_line, file_override_table, render_policies,
+};
 pub use ratelimit_core::types::{BearerToken, HeaderStyle, InvalidToken, KeyFrom, TokenRole};
 pub use units::{UnitError, format_bytes, format_duration, parse_bytes, parse_duration};
 pub use validate::{ConfigFileKind, validate};

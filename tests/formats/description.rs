@@ -59,7 +59,9 @@ fn merge(known: &mut Value, new: Value) {
     match (known, new) {
         (_, Value::Null) => {}
         (known @ Value::Null, new) => *known = new,
-        (Value::Array(known), Value::Array(new)) if known.len() == new.len() => {
+        (Value::Array(known), Value::Array(new)) => {
+            // Some values of a type may lack its last fields, which are optional.
+            known.resize(known.len().max(new.len()), Value::Null);
             for (known, new) in known.iter_mut().zip(new) {
                 merge(known, new);
             }

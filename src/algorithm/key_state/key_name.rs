@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 
 use ratelimit_core::policy::address::{Ipv6Prefix, is_address};
-use ratelimit_core::policy::{KeyOverride, MAX_POLICY_NAME_BYTES, OverrideEntry};
-use ratelimit_core::types::{KeyHash, MAX_KEY_BYTES};
+use ratelimit_core::policy::{KeyOverride, MAX_POLICY_NAME_BYTES, OverrideEntry, override_tag};
+use ratelimit_core::types::{KeyHash, MAX_KEY_BYTES, SlotTime};
 use serde::{Deserialize, Serialize};
 
 /// About what a named key takes in its stripe's key index: two entries of 32 bytes, in B-tree nodes
@@ -27,10 +27,12 @@ impl KeyName {
         is_address(&self.key)
     }
 
-    pub fn entry(&self, value: KeyOverride) -> OverrideEntry {
+    /// `value` was read at `now`.
+    pub fn entry(&self, value: KeyOverride, now: SlotTime) -> OverrideEntry {
         OverrideEntry {
             policy: self.policy.clone(),
             key: self.key.clone(),
+            tag: Some(override_tag(&value, now)),
             value,
         }
     }

@@ -2,6 +2,7 @@
 
 use ratelimit_core::policy::KeyOverride;
 use ratelimit_core::protocol::client::{Cleared, RequestBody, ResponseBody};
+use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{HumanDuration, KeyHash};
 
 use super::{Actor, AuditEntry};
@@ -18,10 +19,12 @@ const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
     Some(match request {
         RequestBody::Reset { .. } => "usage.reset",
         RequestBody::SetUsage { .. } => "usage.set",
-        RequestBody::SetOverride { .. } | RequestBody::PatchOverride { .. } => "override.set",
-        RequestBody::DeleteOverride { .. } | RequestBody::LiftDenialBlock { .. } => {
-            "override.delete"
-        }
+        RequestBody::SetOverride { .. }
+        | RequestBody::PatchOverride { .. }
+        | RequestBody::PatchOverrideIf { .. } => "override.set",
+        RequestBody::DeleteOverride { .. }
+        | RequestBody::DeleteOverrideIf { .. }
+        | RequestBody::LiftDenialBlock { .. } => "override.delete",
         RequestBody::Pause { .. } => "key.pause",
         RequestBody::Check(_)
         | RequestBody::Peek(_)
@@ -38,6 +41,7 @@ const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
         | RequestBody::Abandon { .. }
         | RequestBody::Usage { .. }
         | RequestBody::GetOverride { .. }
+        | RequestBody::Explain { .. }
         | RequestBody::List(_)
         | RequestBody::ReplicaRoutes { .. } => return None,
     })
@@ -58,10 +62,12 @@ pub fn begin(
         RequestBody::Reset { .. } => entry.with_new(0),
         RequestBody::SetUsage { used, .. } => entry.with_new(usage_list(used.iter().copied())),
         RequestBody::SetOverride { value, .. } => entry.with_layer(value.layer()).with_new(value),
-        RequestBody::PatchOverride { patch, .. } => {
+        RequestBody::PatchOverride { patch, .. } | RequestBody::PatchOverrideIf { patch, .. } => {
             entry.with_layer(patch.value().layer()).with_new(patch)
         }
-        RequestBody::DeleteOverride { layer, .. } => entry.with_layer(*layer).with_new(NO_OVERRIDE),
+        RequestBody::DeleteOverride { layer, .. } | RequestBody::DeleteOverrideIf { layer, .. } => {
+            entry.with_layer(*layer).with_new(NO_OVERRIDE)
+        }
         RequestBody::Pause { duration_ms, .. } => {
             entry.with_new(HumanDuration::from_ms(*duration_ms))
         }
@@ -73,6 +79,10 @@ pub fn begin(
 pub fn finish(entry: AuditEntry, response: &ResponseBody) {
     match response {
         ResponseBody::Failed(error) => entry.fail(error),
+        ResponseBody::PreconditionFailed => {
+            let reason = "the override has changed or ended since it was read".to_owned();
+            entry.fail(&WireError::CommandRefused { reason });
+        }
         ResponseBody::Cleared(cleared) => entry.with_old(describe_usage(*cleared)).succeed(),
         ResponseBody::ReplacedUsage(used) => {
             let old = usage_list(used.iter().copied().map(Some));

@@ -185,6 +185,7 @@ impl Request for Command {
         match self.body() {
             RequestBody::Usage { .. }
             | RequestBody::GetOverride { .. }
+            | RequestBody::Explain { .. }
             | RequestBody::List(_)
             | RequestBody::Peek(_)
             | RequestBody::Abandon { .. }
@@ -204,7 +205,9 @@ impl Request for Command {
             | RequestBody::Reset { .. }
             | RequestBody::SetOverride { .. }
             | RequestBody::PatchOverride { .. }
+            | RequestBody::PatchOverrideIf { .. }
             | RequestBody::DeleteOverride { .. }
+            | RequestBody::DeleteOverrideIf { .. }
             | RequestBody::LiftDenialBlock { .. }
             | RequestBody::SetUsage { .. } => SideEffect::AtMostOnce,
         }

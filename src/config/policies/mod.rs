@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 pub(super) use parse::{Purpose, TOP_LEVEL_KEYS, parse};
 use ratelimit_core::policy::PolicySet;
 pub use redundancy::implies;
-pub use render::render_policies;
+pub use render::{file_override_line, file_override_table, render_policies};
 
 use super::diagnostic::{ConfigError, Validated};
 use super::node::NodeConfig;

@@ -5,7 +5,7 @@ use std::fmt::{self, Display, Formatter};
 use ratelimit_core::policy::descriptors::{
     DescriptorRule, EntryMatch, Hits, RuleAction, ValueMatch,
 };
-use ratelimit_core::policy::{Limits, Policy, PolicySet, TimeZone};
+use ratelimit_core::policy::{FileOverride, FileOverrideKeys, Limits, Policy, PolicySet, TimeZone};
 use toml_writer::{ToTomlKey, ToTomlValue, TomlStringBuilder};
 
 use super::pattern::KeyPattern;
@@ -16,6 +16,21 @@ use crate::units::format_duration;
 /// `store_keys` and `secret_keys`, which most policies lack, and of `max_inline_pause`.
 pub fn render_policies(set: &PolicySet) -> String {
     LimitsToml(set).to_string()
+}
+
+/// The header of the table that has the file overrides of `policy`.
+pub fn file_override_table(policy: &str) -> String {
+    format!("[policy.{}.override]", policy.to_toml_key())
+}
+
+/// The line in that table for an `entry` that has matched `key`.
+pub fn file_override_line(key: &str, entry: &FileOverride) -> String {
+    let keys = match &entry.keys {
+        FileOverrideKeys::Key => quote(KeyPattern::Exact(key.to_owned())),
+        FileOverrideKeys::Range(range) => quote(range),
+        FileOverrideKeys::Prefix(prefix) => quote(KeyPattern::Prefix(prefix.clone())),
+    };
+    format!("{keys} = {}", limits_value(&entry.limits))
 }
 
 struct LimitsToml<'a>(&'a PolicySet);

@@ -318,6 +318,15 @@ impl fmt::Display for AddressRange {
 /// last entry is the `/16`, which does not match. The search continues with `10.0.0.0/14`, and
 /// finds the `/8`.
 pub fn longest_range<'a, T>(by_range: &'a BTreeMap<AddressRange, T>, value: &str) -> Option<&'a T> {
+    longest_range_entry(by_range, value).map(|(_, found)| found)
+}
+
+/// Like [`longest_range`], and also returns the range.
+#[inline]
+pub(super) fn longest_range_entry<'a, T>(
+    by_range: &'a BTreeMap<AddressRange, T>,
+    value: &str,
+) -> Option<(AddressRange, &'a T)> {
     if by_range.is_empty() {
         return None;
     }
@@ -325,7 +334,7 @@ pub fn longest_range<'a, T>(by_range: &'a BTreeMap<AddressRange, T>, value: &str
     loop {
         let (last, found) = by_range.range(..=AddressRange(network)).next_back()?;
         if last.0.contains(&network) {
-            return Some(found);
+            return Some((*last, found));
         }
         while !network.contains(&last.0) {
             network = network.supernet()?;

@@ -302,5 +302,9 @@ pub struct OverrideEntry {
     pub key: String,
     /// The override. Its `expires_in_ms` is the time that was left when it was read.
     pub value: KeyOverride,
+    /// Changes whenever the override does. The HTTP API shows it as the `ETag`. It is `None` if the
+    /// key's owner runs a release without conditional requests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tag: Option<u64>,
 }
 extensible!(OverrideEntry);

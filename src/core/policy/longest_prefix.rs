@@ -13,6 +13,15 @@ use std::ops::Bound;
 /// Suppose that the prefixes are `a` and `abc`, and the key is `abd`. The last entry is `abc`,
 /// which differs in the third character. The search continues with `ab`, and finds `a`.
 pub fn longest_prefix<'a, T>(by_prefix: &'a BTreeMap<String, T>, key: &str) -> Option<&'a T> {
+    longest_prefix_entry(by_prefix, key).map(|(_, value)| value)
+}
+
+/// Like [`longest_prefix`], and also returns the prefix.
+#[inline]
+pub(super) fn longest_prefix_entry<'a, T>(
+    by_prefix: &'a BTreeMap<String, T>,
+    key: &str,
+) -> Option<(&'a str, &'a T)> {
     let mut rest = key;
     loop {
         let up_to_rest = (Bound::Unbounded, Bound::Included(rest));
@@ -22,7 +31,7 @@ pub fn longest_prefix<'a, T>(by_prefix: &'a BTreeMap<String, T>, key: &str) -> O
             .zip(last.chars())
             .find_map(|((index, own), other)| (own != other).then_some(index));
         let Some(mismatch) = mismatch else {
-            return Some(value);
+            return Some((last, value));
         };
         rest = rest.split_at(mismatch).0;
     }

@@ -8,20 +8,23 @@ pub mod address;
 mod calendar;
 mod denial_cause;
 pub mod descriptors;
+mod file_override;
 mod key_override;
 mod limit;
 mod limit_list;
 pub mod longest_prefix;
 mod override_patch;
+mod precondition;
 mod single_key;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use address::{AddressRange, Ipv6Prefix, longest_range};
+use address::{AddressRange, Ipv6Prefix, longest_range, longest_range_entry};
 pub use calendar::{CalendarPeriod, TimeZone, UnknownTimeZone, zone_rules};
 pub use denial_cause::DenialCause;
 use descriptors::DescriptorRules;
+pub use file_override::{FileOverride, FileOverrideKeys};
 pub use key_override::{
     KeyOverride, MAX_NOTE_BYTES, OverrideEntry, OverrideLayer, OverrideLimits, ParseLayerError,
     are_names_storable, validate_note,
@@ -31,10 +34,13 @@ pub use limit::{
     MAX_LEASE_MS, MAX_LIMITS, MAX_RESERVATION_TTL, MAX_WINDOW_MS, RawLimit, RefillRate, UNITS,
 };
 pub use limit_list::{LimitList, ListedLimit};
-use longest_prefix::longest_prefix;
+use longest_prefix::{longest_prefix, longest_prefix_entry};
 pub use override_patch::{OverrideChange, OverrideField, OverridePatch, ValidPatch};
+pub use precondition::{Precondition, override_tag};
 use serde::{Deserialize, Serialize};
-pub use single_key::{looks_like_other_keys, refuse_hash_as_text, require_single_key};
+pub use single_key::{
+    OtherKeys, looks_like_other_keys, other_keys, refuse_hash_as_text, require_single_key,
+};
 use strum::{Display, IntoStaticStr, VariantArray};
 
 use crate::types::DurabilityLevel;
@@ -286,6 +292,20 @@ impl Policy {
     pub fn shadow_limits_for(&self, key: &str) -> Option<&Limits> {
         let limits = self.shadow_limits.as_ref()?;
         self.file_override_for(key).is_none().then_some(limits)
+    }
+
+    /// Describes the file override from which [`Self::limits_for`] takes its result, if any.
+    pub fn matching_file_override(&self, key: &str) -> Option<FileOverride> {
+        let (keys, limits) = if let Some(limits) = self.exact.get(key) {
+            (FileOverrideKeys::Key, limits)
+        } else if let Some((range, limits)) = longest_range_entry(&self.ranges, key) {
+            (FileOverrideKeys::Range(range.to_string()), limits)
+        } else {
+            let (prefix, limits) = longest_prefix_entry(&self.prefixes, key)?;
+            (FileOverrideKeys::Prefix(prefix.to_owned()), limits)
+        };
+        let limits = limits.clone();
+        Some(FileOverride { keys, limits })
     }
 
     fn file_override_for(&self, key: &str) -> Option<&Limits> {

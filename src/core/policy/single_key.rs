@@ -5,8 +5,10 @@
 
 use core::net::IpAddr;
 
-use super::Limits;
+use serde::{Deserialize, Serialize};
+
 use super::address::{AddressRange, Ipv6Prefix, ends_with_range, is_range_syntax, parse_address};
+use super::{FileOverrideKeys, Limits};
 use crate::types::{BY_HASH, KeyHash, escape_key};
 
 const HASH_ADVICE: &str = "looks like the hash of a key; pass it as `key_hash` over HTTP, with \
@@ -27,6 +29,31 @@ enum Meaning {
     Address(IpAddr),
     /// The key that has this hash.
     Hash,
+}
+
+/// What a text was evidently meant as, if not as the key that has this very text.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OtherKeys {
+    /// The keys of a range or a prefix, which only the policy file can match.
+    Pattern(FileOverrideKeys),
+    /// One address, which checks spell like this.
+    Address(String),
+    /// Several keys that no file override could match, or something that is secret.
+    Unclear,
+}
+
+/// Returns `None` for an ordinary key, and for a hash. It quotes nothing of a key that `is_secret`.
+pub fn other_keys(key: &str, is_secret: bool, ipv6_prefix: Ipv6Prefix) -> Option<OtherKeys> {
+    Some(match meaning(key, ipv6_prefix)? {
+        Meaning::Hash => return None,
+        _ if is_secret => OtherKeys::Unclear,
+        Meaning::Pattern(text) => OtherKeys::Pattern(match text.strip_suffix('*') {
+            Some(prefix) => FileOverrideKeys::Prefix(prefix.to_owned()),
+            None => FileOverrideKeys::Range(text),
+        }),
+        Meaning::Address(address) => OtherKeys::Address(address.to_string()),
+        Meaning::InvalidPattern | Meaning::AllKeys => OtherKeys::Unclear,
+    })
 }
 
 /// Whether `key` is evidently meant as other keys than itself: it is a range, a prefix, a hash, or

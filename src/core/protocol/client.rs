@@ -15,6 +15,7 @@ use siphasher::sip::SipHasher13;
 use strum::{EnumString, IntoStaticStr, VariantArray};
 
 use super::error::WireError;
+use super::explanation::KeyExplanation;
 use super::extensible::extensible;
 use super::frame::{FrameError, decode_extensible};
 use super::listing::{Cursor, ListEntry, ListRequest};
@@ -26,7 +27,7 @@ use super::{applied_limits, bounded, known_cause};
 use crate::decision::Decision;
 use crate::policy::{
     DenialCause, KeyOverride, Limits, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch,
-    RawLimit,
+    Precondition, RawLimit,
 };
 use crate::types::{BY_HASH, Grant, KeyHash, RawKeyHash, RefundTag, Slot, SlotTime, Source};
 
@@ -229,6 +230,28 @@ pub enum RequestBody<'a> {
         #[serde(borrow)]
         target: PolicyKey<'a>,
     },
+
+    /// Explains a key, and counts nothing. Returns [`ResponseBody::Explanation`].
+    Explain {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+    },
+    /// Like `PatchOverride`, but returns [`ResponseBody::PreconditionFailed`] unless the layer is
+    /// as `expected`. It is a request of its own because an older node, whether it owns the key or
+    /// forwards the request, would ignore an added field. It refuses a request that it does not know.
+    PatchOverrideIf {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        patch: OverridePatch,
+        expected: Box<Precondition>,
+    },
+    /// Likewise, a conditional `DeleteOverride`, for a key of a configured policy.
+    DeleteOverrideIf {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        layer: OverrideLayer,
+        expected: Box<Precondition>,
+    },
 }
 
 impl<'a> RequestBody<'a> {
@@ -247,6 +270,16 @@ impl<'a> RequestBody<'a> {
             receipt: Receipt::of(grant),
             cost: grant.cost,
         }
+    }
+
+    /// What a conditional request expects of the layer that it changes.
+    pub fn precondition(&self) -> Option<&Precondition> {
+        let (Self::PatchOverrideIf { expected, .. } | Self::DeleteOverrideIf { expected, .. }) =
+            self
+        else {
+            return None;
+        };
+        Some(expected)
     }
 
     /// The check that is part of a reservation, a lease, a charge or a waiter.
@@ -271,6 +304,7 @@ impl<'a> RequestBody<'a> {
             Self::Pause { literal, .. } | Self::SetUsage { literal, .. } => !*literal,
             // `ValidPatch::new` checks the key along with the rest of an override.
             Self::PatchOverride { .. }
+            | Self::PatchOverrideIf { .. }
             | Self::SetOverride { .. }
             // End users choose the keys of checks, and must not be able to make them fail.
             | Self::Check(_)
@@ -289,7 +323,9 @@ impl<'a> RequestBody<'a> {
             | Self::Reset { .. }
             | Self::Usage { .. }
             | Self::GetOverride { .. }
+            | Self::Explain { .. }
             | Self::DeleteOverride { .. }
+            | Self::DeleteOverrideIf { .. }
             | Self::LiftDenialBlock { .. }
             // These have no key.
             | Self::ReplicaRoutes { .. }
@@ -311,7 +347,10 @@ impl<'a> RequestBody<'a> {
             | Self::Usage { target }
             | Self::SetOverride { target, .. }
             | Self::PatchOverride { target, .. }
+            | Self::PatchOverrideIf { target, .. }
             | Self::DeleteOverride { target, .. }
+            | Self::DeleteOverrideIf { target, .. }
+            | Self::Explain { target }
             | Self::LiftDenialBlock { target }
             | Self::GetOverride { target }
             | Self::Pause { target, .. }
@@ -663,6 +702,10 @@ pub enum ResponseBody {
         next: Option<Cursor>,
     },
     ReplicaRoutes(Box<ReplicaRoutes>),
+
+    Explanation(Box<KeyExplanation>),
+    /// A conditional request has changed nothing, because the layer is not as it expects.
+    PreconditionFailed,
 }
 
 /// What a reset has removed from a key.
@@ -755,6 +798,8 @@ impl ResponseBody {
             | Self::PatchedOverride(_)
             | Self::ReplacedUsage(_)
             | Self::Page { .. }
+            | Self::Explanation(_)
+            | Self::PreconditionFailed
             | Self::Paused { .. }
             | Self::RefundIgnored => Box::new(iter::empty()),
         }

@@ -23,6 +23,7 @@ pub mod call;
 pub mod client;
 #[warn(missing_docs, reason = "part of the public API")]
 pub mod error;
+pub mod explanation;
 pub mod extensible;
 pub mod frame;
 pub mod hello;

@@ -140,7 +140,9 @@ impl OrphanSearch {
 
     /// Counts `entry` for the first cause that affects it.
     fn count(&mut self, entry: OverrideEntry) {
-        let OverrideEntry { policy, key, value } = entry;
+        let OverrideEntry {
+            policy, key, value, ..
+        } = entry;
         let mut causes = Vec::new();
         if self.is_regrouped(&key) {
             causes.push(prefix_change(self.old_prefix, self.new_prefix));

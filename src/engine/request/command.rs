@@ -7,7 +7,7 @@ use ratelimit_algorithm::reservation::Purpose;
 use ratelimit_core::api::DEFAULT_RESERVATION_TTL;
 use ratelimit_core::policy::{
     KeyOverride, Limits, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OverrideEntry, OverrideLayer,
-    OverridePatch, Policy, require_single_key,
+    OverridePatch, Policy, Precondition, require_single_key,
 };
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ReservationTerms, ResponseBody, WireDecision,
@@ -20,13 +20,14 @@ use ratelimit_core::types::{HumanDuration, ReservationId, validate_key};
 use crate::policy::registry::ActivePolicy;
 use crate::policy::resolver::Resolver;
 use crate::request::check::{Checker, Claim, Claimed, OnEvicted, ResolvedCheck};
+use crate::request::explanation::explain;
 use crate::request::key_access::{KeyAccess, NotExecuted};
 use crate::request::recorder::DecisionRecorder;
 use crate::request::shadow::try_shadow_limits;
 use crate::request::wait::WaitQueues;
 use crate::response::{CheckMode, CommitBarrier, PendingDecision, PendingResponse};
 use crate::table::{
-    AppliedUpdate, KeyUpdate, KeyUsage, LayerChange, RequestKind, ReservationRequest, Table, key,
+    AppliedUpdate, KeyUpdate, KeyUsage, RequestKind, ReservationRequest, Table, key,
 };
 use crate::telemetry::metrics::EngineCounters;
 
@@ -73,6 +74,8 @@ impl CommandHandler<'_> {
                 | ResponseBody::Charged { .. }
                 | ResponseBody::Usage { .. }
                 | ResponseBody::Overrides { .. }
+                | ResponseBody::Explanation(_)
+                | ResponseBody::PreconditionFailed
                 | ResponseBody::Failed(
                     WireError::UnknownReservation | WireError::TooManyReservations { .. }
                 )
@@ -198,8 +201,9 @@ impl CommandHandler<'_> {
             RequestBody::SetOverride { target, value } => {
                 self.set_override(target, value, on_evicted)
             }
-            RequestBody::PatchOverride { target, patch } => {
-                self.patch_override(target, patch, on_evicted)
+            RequestBody::PatchOverride { target, patch }
+            | RequestBody::PatchOverrideIf { target, patch, .. } => {
+                self.patch_override(target, patch, body.precondition(), on_evicted)
             }
             RequestBody::DeleteOverride {
                 target,
@@ -207,9 +211,11 @@ impl CommandHandler<'_> {
             } if matches!(target.policy, PolicyRef::Inline { .. }) => {
                 self.lift_inline_pause(target, on_evicted)
             }
-            RequestBody::DeleteOverride { target, layer } => {
-                self.delete_override(target, *layer, on_evicted)
+            RequestBody::DeleteOverride { target, layer }
+            | RequestBody::DeleteOverrideIf { target, layer, .. } => {
+                self.delete_override(target, *layer, body.precondition(), on_evicted)
             }
+            RequestBody::Explain { target } => self.explain(target, on_evicted),
             RequestBody::LiftDenialBlock { target } => self.lift_denial_block(target, on_evicted),
             RequestBody::Pause {
                 target,
@@ -459,8 +465,7 @@ impl CommandHandler<'_> {
     ) -> Result<PendingResponse, NotExecuted> {
         let policy = self.policy_for_override(target, value)?;
         let query = self.resolver.query_ignoring_limits(&policy, target)?;
-        let change = LayerChange::Set(value);
-        let (replaced, barrier) = self.keys.change_override(query, change, on_evicted)?;
+        let (replaced, barrier) = self.keys.set_override(query, value, on_evicted)?;
         self.waiters.wake(query.id);
         policy.counters.record_override_change(true);
         Ok(PendingResponse::new(
@@ -474,13 +479,19 @@ impl CommandHandler<'_> {
         &self,
         target: &PolicyKey<'_>,
         patch: &OverridePatch,
+        expected: Option<&Precondition>,
         on_evicted: OnEvicted,
     ) -> Result<PendingResponse, NotExecuted> {
         let policy = self.policy_for_override(target, patch.value())?;
         let query = self.resolver.query_ignoring_limits(&policy, target)?;
         let by_hash = target.is_by_hash().then(|| patch.clone().literal(true));
         let patch = by_hash.as_ref().unwrap_or(patch);
-        let (mut change, barrier) = self.keys.patch_override(query, patch, on_evicted)?;
+        let applied = self
+            .keys
+            .patch_override(query, patch, expected, on_evicted)?;
+        let Some((mut change, barrier)) = applied else {
+            return Ok(PendingResponse::new(ResponseBody::PreconditionFailed, None));
+        };
         change.key = query.name.shown_key().into_owned();
         self.waiters.wake(query.id);
         policy.counters.record_override_change(change.new.is_some());
@@ -512,6 +523,7 @@ impl CommandHandler<'_> {
         &self,
         target: &PolicyKey<'_>,
         layer: OverrideLayer,
+        expected: Option<&Precondition>,
         on_evicted: OnEvicted,
     ) -> Result<PendingResponse, NotExecuted> {
         self.check_available(target)?;
@@ -524,8 +536,12 @@ impl CommandHandler<'_> {
         });
 
         let query = self.resolver.query_ignoring_limits(&policy, target)?;
-        let change = LayerChange::Lift(layer);
-        let (lifted, barrier) = self.keys.change_override(query, change, on_evicted)?;
+        let applied = self
+            .keys
+            .lift_override(query, layer, expected, on_evicted)?;
+        let Some((lifted, barrier)) = applied else {
+            return Ok(PendingResponse::new(ResponseBody::PreconditionFailed, None));
+        };
         // With neither a policy nor an override, the policy's name is probably misspelt.
         if let (Err(unknown_policy), None) = (found, &lifted) {
             return Err(unknown_policy.into());
@@ -609,11 +625,20 @@ impl CommandHandler<'_> {
         configured_name(&target.policy)?;
         let policy = self.resolver.find_policy(&target.plain_policy())?;
         let query = self.resolver.query_ignoring_limits(&policy, target)?;
-        let values = self
-            .keys
-            .with_loaded_key(query, on_evicted, |key| key::overrides_in_force(key))?;
-        let name = query.name.to_name();
-        Ok(values.into_iter().map(|value| name.entry(value)).collect())
+        self.keys
+            .with_loaded_key(query, on_evicted, |key| key::override_entries(key))
+    }
+
+    /// See [`RequestBody::Explain`].
+    fn explain(
+        &self,
+        target: &PolicyKey<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        self.check_available(target)?;
+        let explanation = explain(self.resolver, self.keys, self.checker, target, on_evicted)?;
+        let response = ResponseBody::Explanation(Box::new(explanation));
+        Ok(PendingResponse::new(response, None))
     }
 
     /// Returns how much of each limit a key has used, and its block. Fails if its counts are

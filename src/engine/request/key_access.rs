@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use ratelimit_algorithm::slot_to_real_ms;
 use ratelimit_core::policy::{
-    Durability, KeyOverride, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS, OverrideChange, OverridePatch,
-    ValidPatch,
+    Durability, KeyOverride, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS, OverrideChange, OverrideLayer,
+    OverridePatch, Precondition, ValidPatch,
 };
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::types::{HumanDuration, KeyHash, Slot, SlotTime};
@@ -22,6 +22,9 @@ use crate::table::{KeyQuery, KeyUnavailable, LayerChange, LockedKey, UpdateError
 
 /// Attempts at an update whose key keeps being evicted before the update can be applied.
 const MAX_UPDATE_ATTEMPTS: usize = 8;
+
+/// The result of a change, and the commit to wait for.
+type Synced<T> = (T, Option<CommitBarrier>);
 
 /// Why a command was not executed. Nothing has changed.
 #[derive(Debug)]
@@ -227,40 +230,57 @@ impl KeyAccess {
         })
     }
 
-    /// Validates and sets one layer of a key, or lifts it. Returns what the layer held.
-    pub(crate) fn change_override(
+    /// Validates and sets one layer of a key. Returns what the layer held.
+    pub(crate) fn set_override(
         &self,
         query: KeyQuery<'_>,
-        change: LayerChange<'_>,
+        value: &KeyOverride,
         on_evicted: OnEvicted,
-    ) -> Result<(Option<KeyOverride>, Option<CommitBarrier>), NotExecuted> {
-        if let LayerChange::Set(value) = change {
-            let patch = OverridePatch::try_replace(value.clone())
-                .map_err(|reason| WireError::InvalidArgument { reason })?;
-            // This puts back what a listing has found, so the key is meant as it is.
-            self.prepare_override(&query, &patch.literal(true))?;
-        }
-        self.change_synced(query, on_evicted, |key| key::change_override(key, change))
+    ) -> Result<Synced<Option<KeyOverride>>, NotExecuted> {
+        let patch = OverridePatch::try_replace(value.clone())
+            .map_err(|reason| WireError::InvalidArgument { reason })?;
+        // This puts back what a listing has found, so the key is meant as it is.
+        self.prepare_override(&query, &patch.literal(true))?;
+        self.change_synced(query, on_evicted, |key| {
+            key::change_override(key, LayerChange::Set(value))
+        })
     }
 
-    /// Validates `patch`, and applies it under the key's lock.
+    /// Lifts one layer of a key, and returns what it held. Returns `None` if the layer is not as
+    /// `expected`.
+    pub(crate) fn lift_override(
+        &self,
+        query: KeyQuery<'_>,
+        layer: OverrideLayer,
+        expected: Option<&Precondition>,
+        on_evicted: OnEvicted,
+    ) -> Result<Option<Synced<Option<KeyOverride>>>, NotExecuted> {
+        self.change_synced_if(query, layer, expected, on_evicted, |key| {
+            key::change_override(key, LayerChange::Lift(layer))
+        })
+    }
+
+    /// Validates `patch`, and applies it under the key's lock. Returns `None` if its layer is not as
+    /// `expected`.
     pub(crate) fn patch_override(
         &self,
         query: KeyQuery<'_>,
         patch: &OverridePatch,
+        expected: Option<&Precondition>,
         on_evicted: OnEvicted,
-    ) -> Result<(OverrideChange, Option<CommitBarrier>), NotExecuted> {
+    ) -> Result<Option<Synced<OverrideChange>>, NotExecuted> {
         let invalid = |reason| WireError::InvalidArgument { reason };
         let valid = self.prepare_override(&query, patch)?;
+        let layer = patch.value().layer();
 
-        let (outcome, barrier) = self.change_synced(query, on_evicted, |key| {
+        let applied = self.change_synced_if(query, layer, expected, on_evicted, |key| {
             let mut change = match valid.apply(&key::overrides_in_force(key)?) {
                 Ok(change) => change,
                 Err(reason) => return Ok((Err(reason), None)),
             };
             let layer_change = match &change.new {
                 Some(value) => LayerChange::Set(value),
-                None => LayerChange::Lift(patch.value().layer()),
+                None => LayerChange::Lift(layer),
             };
             let (replaced, commit_seq) = key::change_override(key, layer_change)?;
             change.old = replaced;
@@ -273,7 +293,10 @@ impl KeyAccess {
                 .retain(|upper| is_blocked || !upper.is_block());
             Ok((Ok(change), commit_seq))
         })?;
-        Ok((outcome.map_err(invalid)?, barrier))
+        let Some((outcome, barrier)) = applied else {
+            return Ok(None);
+        };
+        Ok(Some((outcome.map_err(invalid)?, barrier)))
     }
 
     /// Validates `patch`, and ensures that it can be stored.
@@ -314,6 +337,28 @@ impl KeyAccess {
     /// Whether the node has a data directory.
     pub(crate) fn is_persistent(&self) -> bool {
         self.states.is_persistent()
+    }
+
+    /// Like [`Self::change_synced`], but does nothing and returns `None` unless `layer` is as
+    /// `expected`. The test and the change share one lock, so nothing can come between them.
+    fn change_synced_if<T>(
+        &self,
+        query: KeyQuery<'_>,
+        layer: OverrideLayer,
+        expected: Option<&Precondition>,
+        on_evicted: OnEvicted,
+        change: impl Fn(&mut LockedKey<'_>) -> Result<(T, Option<u64>), UpdateError>,
+    ) -> Result<Option<Synced<T>>, NotExecuted> {
+        let (result, barrier) = self.change_synced(query, on_evicted, |key| {
+            if let Some(expected) = expected
+                && !key::meets(key, layer, expected)?
+            {
+                return Ok((None, None));
+            }
+            let (result, commit_seq) = change(key)?;
+            Ok((Some(result), commit_seq))
+        })?;
+        Ok(result.map(|result| (result, barrier)))
     }
 
     /// Applies a pause or an admin's change to a key. Unlike counts, these are not restored by

@@ -251,7 +251,7 @@ impl<'a> Listing<'a> {
                 if let Some(name) = key.state.name().filter(|name| name.policy == *policy)
                     && let Some(block) = key.state.layers().denial_block(key.at)
                 {
-                    let mut entry = name.entry(block);
+                    let mut entry = name.entry(block, key.at);
                     self.registry.conceal(&entry.policy, &mut entry.key);
                     page.push(ListEntry::Override(entry));
                 }
@@ -314,10 +314,13 @@ impl<'a> Listing<'a> {
         let Ok(active) = self.policies.named(&name.policy) else {
             // Only what an admin has set outlives its policy.
             let by_admin = layers.all(key.at).filter(|value| !value.automatic);
-            return by_admin.map(|value| name.entry(value)).collect();
+            return by_admin.map(|value| name.entry(value, key.at)).collect();
         };
         let layers = layers.in_force(&active.policy, self.file_limits(active, name), key.at);
-        layers.all(key.at).map(|value| name.entry(value)).collect()
+        layers
+            .all(key.at)
+            .map(|value| name.entry(value, key.at))
+            .collect()
     }
 }
 

@@ -4,6 +4,7 @@
 //! - [`command`] handles every other request about a key, such as a refund or an override. It
 //!   resolves the policy and builds the response.
 //! - [`key_access`] locks the key of such a command, after loading it if it was evicted.
+//! - [`explanation`] says what decides a key's limits, and how its next check would be decided.
 //! - [`wait`] queues the checks that wait for their turn.
 //! - [`recorder`] counts each decision in the statistics.
 //! - [`listing`] builds one page of overrides or usage.
@@ -12,6 +13,7 @@
 
 pub(crate) mod check;
 pub(crate) mod command;
+pub(crate) mod explanation;
 pub(crate) mod key_access;
 pub(crate) mod listing;
 pub(crate) mod recorder;

@@ -4,6 +4,7 @@ use ratelimit_algorithm::reservation::{ReservationEntry, ReservationRequest, Unk
 use ratelimit_algorithm::window::Bucket;
 use ratelimit_algorithm::{CostAboveLimit, KeyNameRef, LimitUsage, Verdict};
 use ratelimit_core::policy::{DenialCause, Durability, KeyOverride, Limits, OverrideLayer, Policy};
+use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::client::Cleared;
 use ratelimit_core::protocol::client::WireBlock;
 use ratelimit_core::protocol::error::KeyRefusal;
@@ -280,6 +281,16 @@ pub(crate) struct KeyUsage {
     pub(crate) block: Option<WireBlock>,
     /// The tier from which the key has its limits.
     pub(crate) tier: Option<String>,
+}
+
+impl From<KeyUsage> for call::key::KeyUsage {
+    fn from(usage: KeyUsage) -> Self {
+        Self {
+            limits: usage.limits.into_iter().map(Into::into).collect(),
+            block: usage.block,
+            tier: usage.tier,
+        }
+    }
 }
 
 /// A key's usage of one limit, and its live buckets.

@@ -62,7 +62,10 @@ impl<'a> Permission<'a> {
             }
             RequestBody::SetOverride { target, .. }
             | RequestBody::PatchOverride { target, .. }
+            | RequestBody::PatchOverrideIf { target, .. }
             | RequestBody::DeleteOverride { target, .. }
+            | RequestBody::DeleteOverrideIf { target, .. }
+            | RequestBody::Explain { target }
             | RequestBody::LiftDenialBlock { target }
             | RequestBody::GetOverride { target }
             | RequestBody::SetUsage { target, .. } => Self::Administer(target.policy.name()),

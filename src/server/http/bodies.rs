@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::json::{DecisionsBody, KeyUsageBody, OverrideBody};
+use super::json::{DecisionsBody, KeyUsageBody, TaggedOverrideBody};
 use crate::frontend::openapi::exclusive_variants;
 
 pub(super) const DEFAULT_COST: u64 = 1;
@@ -372,7 +372,7 @@ pub(crate) enum BatchResult<'a> {
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Overrides")]
 pub(crate) struct OverridesBody {
-    pub(crate) overrides: Vec<OverrideBody>,
+    pub(crate) overrides: Vec<TaggedOverrideBody>,
     /// `null` after the last page.
     pub(crate) next_cursor: Option<String>,
 }

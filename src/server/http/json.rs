@@ -21,6 +21,11 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Serialize;
 use strum::VariantArray;
 
+pub use super::explanation::{
+    ExplanationBody, FileOverrideBody, LimitSource, NextCheckBody, OtherKeysBody, SettingsBody,
+    TaggedOverrideBody,
+};
+
 /// The sources that a node reports. Only the Rust client has leases.
 const SOURCES: [Source; 6] = [
     Source::Owner,
@@ -353,12 +358,17 @@ impl OverrideBody {
             policy: policy.to_owned(),
             key: key.to_owned(),
             value,
+            tag: None,
         })
     }
 }
 
 impl From<OverrideEntry> for OverrideBody {
-    fn from(OverrideEntry { policy, key, value }: OverrideEntry) -> Self {
+    fn from(
+        OverrideEntry {
+            policy, key, value, ..
+        }: OverrideEntry,
+    ) -> Self {
         let layer = value.layer();
         let (limits, tier) = match value.limits {
             Some(OverrideLimits::Limits(limits)) => (Some(limits.to_strings()), None),

@@ -11,6 +11,7 @@ mod connection;
 mod console;
 mod dev;
 mod expiry;
+mod explanation;
 mod hang_up;
 mod health;
 mod input_memory;
@@ -296,6 +297,7 @@ impl HttpFrontend {
         listings::add_routes(&mut routes, api);
         overrides::add_routes(&mut routes, api);
         policies::add_routes(&mut routes, api);
+        api::explanations::add_routes(&mut routes, api);
         api::token::add_routes(&mut routes, api);
         cluster::add_routes(&mut routes, &monitor);
         health::add_routes(&mut routes, &readiness);

@@ -102,6 +102,7 @@ problems! {
     BadRequest => ("bad-request", BAD_REQUEST, "Invalid request"),
     UnknownReservation => ("unknown-reservation", NOT_FOUND, "Unknown reservation"),
     NoOverride => ("no-override", NOT_FOUND, "The key has no override"),
+    OverrideChanged => ("override-changed", PRECONDITION_FAILED, "The override has changed"),
     TooManyReservations => ("too-many-reservations", CONFLICT, "Too many open reservations"),
     // Not 507, because proxies and clients that fail open do so on a 5xx.
     NewKeyRefused => ("new-key-refused", CONFLICT, "No room for a new key"),

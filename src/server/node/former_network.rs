@@ -23,7 +23,9 @@ pub(super) fn start_deletion(
     timeout: Duration,
     hop: Hop,
 ) -> Option<BoxedTask<ResponseBody>> {
-    let RequestBody::DeleteOverride { target, layer } = body else {
+    let (RequestBody::DeleteOverride { target, layer }
+    | RequestBody::DeleteOverrideIf { target, layer, .. }) = body
+    else {
         return None;
     };
     let PolicyRef::Named(policy) = target.policy else {
@@ -43,9 +45,17 @@ pub(super) fn start_deletion(
     let hash = hasher.key(&network);
     let policy = format!("{BY_HASH}{policy}");
     let key = hasher.show(hash).to_string();
-    let by_hash = RequestBody::DeleteOverride {
-        target: PolicyKey::named(&policy, &key),
-        layer: *layer,
+    let former_key = PolicyKey::named(&policy, &key);
+    let by_hash = match body.precondition() {
+        None => RequestBody::DeleteOverride {
+            target: former_key,
+            layer: *layer,
+        },
+        Some(expected) => RequestBody::DeleteOverrideIf {
+            target: former_key,
+            layer: *layer,
+            expected: expected.clone().into(),
+        },
     };
 
     // A task does nothing until it is polled, and both have the same deadline.
@@ -55,6 +65,7 @@ pub(super) fn start_deletion(
     Some(Box::pin(async move {
         match former.await {
             ResponseBody::ReplacedOverride(None)
+            | ResponseBody::PreconditionFailed
             | ResponseBody::Failed(WireError::UnknownPolicy { .. }) => current.await,
             response => response,
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_config::{PolicyFile, TokenConfig, TokenRole};
-use ratelimit_core::policy::{KeyOverride, Limit, OverrideLayer};
+use ratelimit_core::policy::{KeyOverride, Limit, OverrideLayer, Precondition};
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, InitStep, NodeCommand};
 use ratelimit_core::protocol::backup::BackupPageRequest;
 use ratelimit_core::protocol::client::{
@@ -194,6 +194,8 @@ fn operations() -> Vec<(Right, Vec<Call>)> {
             Quic(Body::Usage { target: key("k") }),
             Http("GET /v1/keys/api/k", ""),
             Http("GET /v1/keys/api?key=k", ""),
+            Http("GET /v1/explanations/api/k", ""),
+            Http("GET /v1/explanations/api?key=k", ""),
         ]),
         (Client, vec![
             Quic(Body::Pause { target: key("paused"), duration_ms: 1, literal: false }),
@@ -217,10 +219,13 @@ fn operations() -> Vec<(Right, Vec<Call>)> {
         ]),
         (Viewer, vec![
             Quic(Body::GetOverride { target: key("blocked") }),
+            Quic(Body::Explain { target: key("blocked") }),
             Http("GET /v1/overrides/api/blocked", ""),
             Http("GET /v1/overrides/api?key=blocked", ""),
         ]),
         (PolicyAdmin, vec![
+            Quic(Body::PatchOverrideIf { target: key("blocked"), patch: KeyOverride::blocked().into(), expected: Precondition::NotEmpty.into() }),
+            Quic(Body::DeleteOverrideIf { target: key("blocked"), layer: OverrideLayer::Block, expected: Precondition::NotEmpty.into() }),
             Quic(Body::LiftDenialBlock { target: key("blocked") }),
             Quic(Body::DeleteOverride { target: key("blocked"), layer: OverrideLayer::Block }),
             Http("DELETE /v1/overrides/api/blocked?layer=block", ""),

@@ -43,3 +43,40 @@ async fn the_owner_and_replicas_are_shown_while_the_owner_is_down() {
         assert_eq!(shown["limits"], Value::Null);
     }
 }
+
+#[test]
+fn it_says_when_the_key_is_allowed_again_and_what_gives_it_its_limits() {
+    let node = InProcessNode::from_toml(
+        r#"
+        allow_inline_limits = true
+        [policy.api]
+        limit = "1/hour"
+        override."203.0.113.0/24" = "blocked"
+        "#,
+    );
+    node.json(&["check", "api", "user-7"]);
+    node.json(&["check", "api", "user-7", "--limit", "1/day"]);
+    for (target, expected) in [
+        ("api user-7", ["allowed in ", "(over the limit 1/hour)"]),
+        (
+            "native/api user-7 --limit 1/day",
+            ["allowed in ", "(over the limit 1/day)"],
+        ),
+        (
+            "api 203.0.113.9",
+            [
+                "denied until the block is removed",
+                r#""203.0.113.0/24" = "blocked""#,
+            ],
+        ),
+        (
+            "api 10.0.0.0/8",
+            [r#"add "10.0.0.0/8" = "blocked""#, "[policy.api.override]"],
+        ),
+    ] {
+        let arguments: Vec<_> = ["inspect"].into_iter().chain(target.split(' ')).collect();
+        let output = node.ctl(&arguments);
+        let shown = text(&output.stdout);
+        assert!(expected.iter().all(|part| shown.contains(part)), "{shown}");
+    }
+}

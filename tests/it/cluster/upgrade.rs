@@ -19,7 +19,7 @@ use super::{
 };
 use crate::support::{
     Binaries, Cluster, HANG_TIMEOUT, History, Load, Machine, Node, Sandbox, Workload, eventually,
-    free_address, until_available,
+    free_address, http, until_available,
 };
 
 /// A policy whose keys all have an override. Without it, they would be denied almost at once.
@@ -305,4 +305,52 @@ async fn a_single_nodes_data_and_backups_go_up_and_back() {
         let admin = restored.client_as_admin(&node).await;
         assert_customers(&admin, &customers[..=turn]).await;
     }
+}
+
+#[tokio::test]
+#[ignore = "needs the previous release (tools/test --slow upgrade)"]
+async fn an_old_owner_never_ignores_the_condition_of_a_change() {
+    const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+
+    let mut cluster = Cluster::prepare(3, PLANS);
+    let token_file = cluster.policies().with_file_name("admin.token");
+    fs::write(&token_file, TOKEN).unwrap();
+    let settings_file = cluster.policies().with_file_name("node.toml");
+    let settings = format!(
+        "{}\n[http]\nlisten = '127.0.0.1:0'\ntimeout = '30s'\ntoken_file = '{}'\n",
+        fs::read_to_string(&settings_file).unwrap(),
+        token_file.display()
+    );
+    fs::write(settings_file, settings).unwrap();
+    cluster.use_binaries(&previous_release());
+    for node in 0..3 {
+        cluster.spawn(node);
+    }
+    ctl(&cluster, "cluster init").unwrap();
+    cluster.wait_balanced().await;
+    cluster.use_binaries(&Binaries::current());
+    cluster.node_mut(0).stop();
+    cluster.restart(0);
+    cluster.wait_balanced().await;
+
+    let authorization = format!("Authorization: Bearer {TOKEN}");
+    let headers = [
+        &*authorization,
+        "Content-Type: application/json",
+        "If-Match: \"0\"",
+    ];
+    for number in 0..30 {
+        let start = format!("PUT /v1/overrides/plan/key-{number}");
+        let reply = http::send(
+            cluster.http(0),
+            &start,
+            &headers,
+            r#"{"limits": "blocked"}"#,
+        );
+        let body = reply.json();
+        let is_owner_too_old = body["detail"].to_string().contains("finish the upgrade");
+        assert!(reply.status == 412 || is_owner_too_old, "{body}");
+    }
+    let listed = ctl(&cluster, "override list").unwrap();
+    assert!(!listed.contains("key-"), "{listed}");
 }

@@ -173,6 +173,9 @@ impl HotKeys {
     /// The most keys in each list of a node's report.
     pub const MAX_KEYS: usize = 64;
 
+    /// The [`Self::denied_span_ms`] of a node that has run for long enough.
+    pub const MAX_DENIED_SPAN_MS: u64 = 15 * 60_000;
+
     /// Sums the reports of several nodes, and keeps at most `limit` keys in each list.
     ///
     /// The lists of denied keys are filled round-robin by policy, so that one with many denied keys

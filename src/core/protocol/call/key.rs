@@ -4,13 +4,20 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::{CallError, ClientCall};
-use crate::policy::{KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch};
+use crate::policy::{
+    KeyOverride, MAX_LIMITS, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch,
+    Precondition,
+};
+use crate::protocol::bounded;
 use crate::protocol::client::{
     CheckRequest, Cleared, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitContext,
     WaitRequest, WaiterKind, WireBlock, WireDecision, WireReservation, WireUsage,
 };
 use crate::protocol::error::WireError;
+use crate::protocol::explanation::KeyExplanation;
 use crate::protocol::listing::{Cursor, ListEntry, ListRequest};
 use crate::types::Grant;
 
@@ -23,8 +30,9 @@ pub struct Leased {
 }
 
 /// The fields of [`ResponseBody::Usage`].
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyUsage {
+    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_LIMITS>")]
     pub limits: Vec<WireUsage>,
     pub block: Option<WireBlock>,
     pub tier: Option<String>,
@@ -153,6 +161,13 @@ pub fn usage(target: PolicyKey<'_>) -> ClientCall<'_, KeyUsage> {
     }
 }
 
+pub fn explain(target: PolicyKey<'_>) -> ClientCall<'_, KeyExplanation> {
+    call! {
+        RequestBody::Explain { target },
+        ResponseBody::Explanation(explanation) => *explanation,
+    }
+}
+
 pub fn set_usage(
     target: PolicyKey<'_>,
     used: Vec<Option<u64>>,
@@ -201,6 +216,32 @@ pub fn delete_override(
     call! {
         RequestBody::DeleteOverride { target, layer },
         ResponseBody::ReplacedOverride(old) => old,
+    }
+}
+
+/// The result is `None` if the layer is not as `expected`.
+pub fn patch_override_if(
+    target: PolicyKey<'_>,
+    patch: OverridePatch,
+    expected: Precondition,
+) -> ClientCall<'_, Option<OverrideChange>> {
+    call! {
+        RequestBody::PatchOverrideIf { target, patch, expected: expected.into() },
+        ResponseBody::PatchedOverride(change) => Some(*change),
+        ResponseBody::PreconditionFailed => None,
+    }
+}
+
+/// The result is `None` if the layer is not as `expected`.
+pub fn delete_override_if(
+    target: PolicyKey<'_>,
+    layer: OverrideLayer,
+    expected: Precondition,
+) -> ClientCall<'_, Option<()>> {
+    call! {
+        RequestBody::DeleteOverrideIf { target, layer, expected: expected.into() },
+        ResponseBody::ReplacedOverride(_) => Some(()),
+        ResponseBody::PreconditionFailed => None,
     }
 }
 

@@ -2,22 +2,25 @@
 //! and replicas.
 
 mod denials;
+mod explanation;
 mod placement;
 
 use std::time::Duration;
 
 use placement::Placement;
-use ratelimit_client::Error;
 use ratelimit_client::admin::{
     Admin, KeyInspection, KeyOwner, LimitInspection, ReservationInspection,
 };
 use ratelimit_client::internal::key_hasher;
+use ratelimit_client::{Client, Error};
 use ratelimit_cluster::overview::RecentDenials;
-use ratelimit_core::api::Key;
+use ratelimit_core::api::{Key, KeyBackend as _, KeyTarget};
 use ratelimit_core::policy::{LimitKind, Limits};
+use ratelimit_core::protocol::call;
+use ratelimit_core::protocol::client::{Namespace, PolicyRef};
 use ratelimit_core::types::KeyHash;
 use ratelimit_engine::clock::wall_now_ms;
-use ratelimit_server::json::OverrideBody;
+use ratelimit_server::json::{ExplanationBody, OverrideBody};
 use serde::Serialize;
 
 use super::check::limits_from_flags;
@@ -38,7 +41,8 @@ Examples:
   ratelimitctl inspect api user-7 -o json | jq '.recent_denials.denials'
   ratelimitctl inspect user-7 -o json | jq -r '.owner_address'
 
-Inspecting a key takes no permits. For a sliding window, the output includes a chart of when the \
+Inspecting a key takes no permits. The output says when the key's next check would be allowed, and \
+what gives the key its limits. For a sliding window, the output includes a chart of when the \
 permits were granted, with the oldest at the top.
 
 The recent denials show how often the key was denied in each minute, and why. The nodes remember \
@@ -93,7 +97,12 @@ impl InspectArgs {
                 let run = async |endpoint: &Admin| query.run(connector, endpoint).await;
                 let inspection = connector.with_admin(run).await?;
                 outage = inspection.outage;
+                let explanation = match inspection.output.state {
+                    Some(_) => query.explain(connector).await?,
+                    None => None,
+                };
                 Ok(InspectOutput {
+                    explanation,
                     recent_denials: query.read_denials(cluster).await?,
                     ..inspection.output
                 })
@@ -197,9 +206,34 @@ impl Query<'_> {
                 .policy
                 .zip(state)
                 .map(|(policy, state)| KeyState::new(policy, state)),
+            explanation: None,
             recent_denials: None,
         };
         Ok(Inspection { output, outage })
+    }
+
+    /// Returns `None` if the owner has the counts but cannot vouch for them, as without a quorum,
+    /// or if it runs a release that cannot explain a key.
+    async fn explain(&self, connector: &Connector) -> Result<Option<ExplanationBody>, CliError> {
+        let (policy, key) = self.target.parts();
+        let explain = async |client: &Client| -> Result<_, Error> {
+            let inline = Namespace::split(policy);
+            let mut target = KeyTarget::new(inline.map_or(policy, |(_, name)| name), key);
+            target.limits.clone_from(&self.inline_limits);
+            let mut target = target.to_wire()?;
+            if let (PolicyRef::Inline { namespace, .. }, Some((of_callers, _))) =
+                (&mut target.policy, inline)
+            {
+                *namespace = of_callers;
+            }
+            let call = call::key::explain(target);
+            let response = client.execute(call.request(), REQUEST_TIMEOUT).await;
+            Ok(response
+                .ok()
+                .and_then(|response| call.result(response).ok()))
+        };
+        let explanation = connector.with_admin_client(explain).await?;
+        Ok(explanation.map(|explanation| ExplanationBody::new(policy, explanation)))
     }
 
     /// Asks every node, since any may have owned the key. Returns `None` if the query has no policy.
@@ -314,6 +348,8 @@ struct InspectOutput {
     /// `None` without a policy, or if the owner is unavailable.
     #[serde(flatten)]
     state: Option<KeyState>,
+    /// As the HTTP API has it. `None` without `state`, or if the owner cannot explain the key.
+    explanation: Option<ExplanationBody>,
     /// `None` without a policy.
     recent_denials: Option<RecentDenials>,
 }
@@ -325,8 +361,12 @@ impl Render for InspectOutput {
             fields.push(("policy", policy.clone()));
         }
         fields.push(("key", escape_key(&self.key)));
+        fields.extend(self.explanation.iter().flat_map(explanation::fields));
         page.fields(&fields);
 
+        if let Some(explanation) = &self.explanation {
+            explanation::render_notes(explanation, page);
+        }
         if let Some(state) = &self.state {
             state.render(page);
         } else if self.policy.is_some() {

@@ -113,6 +113,7 @@ mod tests {
             key: "user-7".to_owned(),
             placement: Placement::new(owner, ring),
             state: None,
+            explanation: None,
             recent_denials: None,
         }
     }

@@ -76,8 +76,13 @@ impl ActivePolicy {
 
     /// Like [`Self::limits_for`], but cannot find the file override of a range or a prefix.
     pub(crate) fn limits_for_hash(&self, hash: RawKeyHash) -> &Limits {
-        let key = self.exact_keys.get(&hash);
+        let key = self.exact_key(hash);
         key.map_or(&self.policy.limits, |key| self.limits_for(key))
+    }
+
+    /// The text of the key with this hash, if it has a file override of its own.
+    pub(crate) fn exact_key(&self, hash: RawKeyHash) -> Option<&str> {
+        self.exact_keys.get(&hash).map(String::as_str)
     }
 
     /// Fails if [`Self::limits_for_hash`] may miss a key's file override.

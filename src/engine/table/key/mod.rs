@@ -48,10 +48,11 @@ pub(crate) use leases::lease;
 pub(crate) use locked::LockedKey;
 pub(crate) use names::refresh_name;
 pub(crate) use overrides::{
-    change_override, lift_denial_block, lift_inline_pause, overrides_in_force, pause,
+    change_override, lift_denial_block, lift_inline_pause, meets, override_entries,
+    overrides_in_force, pause,
 };
 pub(crate) use quarantine::may_be_quarantined;
-pub(crate) use reads::{inspect, limits, usage};
+pub(crate) use reads::{inspect, limits, usage, wait_beneath_block_ms};
 pub(crate) use reservations::reserve;
 pub(crate) use shadow::{decide_shadow, update_shadow};
 pub(crate) use waiters::take_turn;

@@ -1,7 +1,7 @@
 //! Setting and lifting a key's overrides and pauses.
 
 use ratelimit_algorithm::Layers;
-use ratelimit_core::policy::KeyOverride;
+use ratelimit_core::policy::{KeyOverride, OverrideEntry, OverrideLayer, Precondition};
 
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
@@ -15,6 +15,24 @@ pub(crate) fn overrides_in_force(key: &LockedKey<'_>) -> Result<Vec<KeyOverride>
     let layers = key.layers(key.find()?);
     let layers = layers.in_force(key.query.policy, key.query.limits, key.now);
     Ok(layers.all(key.now).collect())
+}
+
+/// Like [`overrides_in_force`], with the key's name and their tags.
+pub(crate) fn override_entries(key: &LockedKey<'_>) -> Result<Vec<OverrideEntry>, UpdateError> {
+    let name = key.query.name.to_name();
+    let values = overrides_in_force(key)?.into_iter();
+    Ok(values.map(|value| name.entry(value, key.now)).collect())
+}
+
+/// Whether `layer` is as `expected`.
+pub(crate) fn meets(
+    key: &LockedKey<'_>,
+    layer: OverrideLayer,
+    expected: &Precondition,
+) -> Result<bool, UpdateError> {
+    let entries = override_entries(key)?;
+    let entry = entries.iter().find(|entry| entry.value.layer() == layer);
+    Ok(expected.holds(entry.and_then(|entry| entry.tag)))
 }
 
 /// Sets or lifts one layer. Returns what it held, and the commit to wait for. There is a commit

@@ -1,5 +1,6 @@
 //! Describing a key's limits and usage, without counting anything.
 
+use ratelimit_algorithm::to_real_ms;
 use ratelimit_core::policy::Limits;
 
 use super::effective_limits::EffectiveLimits;
@@ -21,6 +22,21 @@ pub(crate) fn usage(key: &mut LockedKey<'_>) -> Result<KeyUsage, UpdateError> {
     quarantine::expire_or_refuse(key, found, &effective)?;
     records::refresh_unless_inline(key, found, &effective);
     Ok(key_usage(key, found, &effective))
+}
+
+/// The real time until the key's limits have room for the query's cost, whatever blocks it. Call
+/// this only if [`usage`] has succeeded.
+pub(crate) fn wait_beneath_block_ms(key: &LockedKey<'_>) -> Result<u64, UpdateError> {
+    let found = key.find()?;
+    let effective = EffectiveLimits::beneath_block(key, found);
+    if !effective.limits().is_counted() {
+        return Ok(0);
+    }
+    let state = conversion::converted_state(key, found, &effective);
+    let verdict = state.peek(effective.limits(), key.query.cost, effective.context);
+    Ok(verdict.map_or(0, |verdict| {
+        to_real_ms(verdict.kind, verdict.retry_after_ms)
+    }))
 }
 
 fn key_usage(

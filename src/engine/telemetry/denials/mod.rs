@@ -47,9 +47,6 @@ const MINUTE_MS: u64 = 60_000;
 /// How long a minute is kept after its end.
 const RETENTION_MS: u64 = 24 * 60 * MINUTE_MS;
 
-/// The period that the list of most denied keys covers.
-const MOST_DENIED_SPAN_MS: u64 = 15 * MINUTE_MS;
-
 /// Where a key's denials are recorded.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DenialKey {
@@ -157,7 +154,7 @@ impl DenialRecord {
     /// Returns the most denied keys of each policy in each shard, to be [merged](HotKeys::merge).
     /// With `policy`, it returns only the keys of that one.
     pub(crate) fn most_denied(&self, policy: Option<&str>, now_ms: u64) -> HotKeys {
-        let since_ms = now_ms.saturating_sub(MOST_DENIED_SPAN_MS);
+        let since_ms = now_ms.saturating_sub(HotKeys::MAX_DENIED_SPAN_MS);
         let mut keys = HotKeys {
             denied_span_ms: now_ms.saturating_sub(since_ms.max(self.started_ms)),
             ..HotKeys::default()

@@ -11,10 +11,10 @@ use http::{Method, StatusCode};
 use ratelimit_core::api::{send, usage_report};
 use ratelimit_core::policy::{MAX_LIMITS, OverrideLayer, RawLimit};
 use ratelimit_core::protocol::call::{self, CallError};
-use ratelimit_core::protocol::client::{PolicyKey, RequestBody};
+use ratelimit_core::protocol::client::{Namespace, PolicyKey, PolicyRef, RequestBody};
 use ratelimit_core::protocol::error::WireError;
 
-use super::{ApiRequest, ApiResult, RestApi, policy_ref};
+use super::{ApiRequest, ApiResult, RestApi, policy_ref, without_namespace};
 use crate::auth::Permission;
 use crate::http::bodies::{MAX_USAGE, PauseBody, PausedBody, SetUsageBody};
 use crate::http::json::UsageBody;
@@ -73,6 +73,27 @@ impl<'a> KeyRequest<'a> {
             key: &self.key,
         }
     }
+
+    /// Like [`Self::target`], and also accepts the full name of an inline policy, as in a list of
+    /// denied keys. Not every caller may use the keys of another protocol.
+    pub(super) fn target_by_full_name(&self) -> PolicyKey<'_> {
+        let Some((namespace, name)) = Namespace::split(&self.policy) else {
+            return self.target();
+        };
+        let limits = self.inline.clone().unwrap_or_default();
+        PolicyKey {
+            policy: PolicyRef::Inline {
+                namespace,
+                name,
+                limits,
+            },
+            key: &self.key,
+        }
+    }
+
+    pub(super) fn policy(&self) -> &str {
+        &self.policy
+    }
 }
 
 /// `GET /v1/keys/{policy}/{key}`.
@@ -119,7 +140,10 @@ async fn set_usage(request: ApiRequest, body: Body) -> Result<StatusCode, ApiErr
 /// `DELETE /v1/keys/{policy}/{key}`.
 async fn reset(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> {
     let key = KeyRequest::parse(&request, request.path_after(PATH), PARAMS, |policy| {
-        Permission::Check(policy)
+        match without_namespace(policy) {
+            name if name == policy => Permission::Check(policy),
+            name => Permission::Administer(name),
+        }
     })?;
     let advice = "pass an inline policy's `limit` in the query string";
     request.reject_body(body, advice).await?;
@@ -133,7 +157,7 @@ async fn reset(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> 
     }
 
     let reset = RequestBody::Reset {
-        target: key.target(),
+        target: key.target_by_full_name(),
     };
     request.change(&reset, key.timeout).await
 }

@@ -9,7 +9,7 @@ use ratelimit_core::protocol::listing::{ListEntry, ListFilter, ListRequest};
 use super::{ApiRequest, ApiResult, RestApi};
 use crate::auth::Permission;
 use crate::http::bodies::{OverridesBody, UsagePageBody};
-use crate::http::json::{KeyUsageBody, OverrideBody};
+use crate::http::json::{KeyUsageBody, TaggedOverrideBody};
 use crate::http::openapi::{OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, QueryParams, bad_request};
@@ -42,12 +42,12 @@ async fn overrides(request: ApiRequest) -> ApiResult {
         layer: query.layer,
     };
     let convert = |entry| match entry {
-        ListEntry::Override(entry) => Some(OverrideBody::from(entry)),
+        ListEntry::Override(entry) => Some(TaggedOverrideBody::from(entry)),
         ListEntry::Usage(_) => None,
     };
     let mut page = join_pages(&request, &query, ListFilter::Overrides(filter), convert).await?;
     page.entries
-        .retain(|entry| request.caller.covers(&entry.policy));
+        .retain(|entry| request.caller.covers(&entry.value.policy));
     let body = OverridesBody {
         overrides: page.entries,
         next_cursor: page.next.as_ref().map(Cursor::to_string),

@@ -3,18 +3,23 @@
 use std::sync::Arc;
 
 use axum::body::Body;
+use axum::response::IntoResponse as _;
+use http::header::ETAG;
 use http::{Method, StatusCode};
 use ratelimit_core::api::send;
 use ratelimit_core::policy::{
-    KeyOverride, MAX_POLICY_NAME_BYTES, OverrideField, OverridePatch, validate_note,
+    KeyOverride, MAX_POLICY_NAME_BYTES, OverrideField, OverrideLayer, OverridePatch, validate_note,
 };
 use ratelimit_core::protocol::call;
+use serde_json::json;
 
+use super::conditions::precondition;
 use super::keys::KeyRequest;
 use super::{ApiRequest, ApiResult, RestApi};
 use crate::auth::Permission;
+use crate::frontend::openapi::Operation;
 use crate::http::bodies::SetOverrideBody;
-use crate::http::json::{OverrideBody, OverrideChangeBody};
+use crate::http::json::{OverrideBody, OverrideChangeBody, TaggedOverrideBody};
 use crate::http::openapi::{KeyLocation, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, parse_limits};
@@ -45,8 +50,15 @@ async fn set(
     let key = parse_key(&request, SET_PARAMS)?;
     let body: SetOverrideBody = request.parse_body(body).await?;
     let patch = convert(&body)?.literal(body.literal.unwrap_or(false));
-    let call = call::key::patch_override(key.target(), patch);
-    let change = send(&request.dispatcher, call, key.timeout).await?;
+    let change = if let Some(expected) = precondition(&request.headers)? {
+        let layer = patch.value().layer();
+        let call = call::key::patch_override_if(key.target(), patch, expected);
+        let change = request.send_to_recent_owner(call, key.timeout).await?;
+        change.ok_or_else(|| not_as_expected(layer))?
+    } else {
+        let call = call::key::patch_override(key.target(), patch);
+        send(&request.dispatcher, call, key.timeout).await?
+    };
 
     let response = OverrideChangeBody::new(key.target().plain_policy().name(), change);
     Ok(json(StatusCode::OK, &response))
@@ -60,8 +72,21 @@ async fn delete(request: ApiRequest) -> Result<StatusCode, ApiError> {
         Problem::BadRequest
             .with_detail("`layer` is required; pass `block`, `temporary` or `permanent`")
     })?;
-    let call = call::key::delete_override(key.target(), layer);
-    request.change(call.request(), key.timeout).await
+    let Some(expected) = precondition(&request.headers)? else {
+        let call = call::key::delete_override(key.target(), layer);
+        return request.change(call.request(), key.timeout).await;
+    };
+    let call = call::key::delete_override_if(key.target(), layer, expected);
+    let deleted = request.send_to_recent_owner(call, key.timeout).await?;
+    deleted.ok_or_else(|| not_as_expected(layer))?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn not_as_expected(layer: OverrideLayer) -> ApiError {
+    Problem::OverrideChanged.with_detail(format!(
+        "nothing was changed, because the key's `{layer}` layer is not as the request expects; \
+         read it again, and decide whether the change is still right"
+    ))
 }
 
 /// `GET /v1/overrides/{policy}/{key}`.
@@ -84,7 +109,9 @@ async fn get(request: ApiRequest) -> ApiResult {
                 .with_detail("the key has no override, so limits.toml sets its limits")
         })?,
     };
-    Ok(json(StatusCode::OK, &OverrideBody::from(entry)))
+    let TaggedOverrideBody { value, etag } = entry.into();
+    let etag = etag.map(|etag| [(ETAG, etag)]);
+    Ok((etag, json(StatusCode::OK, &value)).into_response())
 }
 
 fn parse_key<'a>(request: &'a ApiRequest, params: &[Param]) -> Result<KeyRequest<'a>, ApiError> {
@@ -153,6 +180,22 @@ fn to_override(body: &SetOverrideBody) -> Result<KeyOverride, ApiError> {
     }
 }
 
+/// Adds the headers and the problems of a conditional change.
+fn conditional<'a, 'b>(operation: &'a mut Operation<'b>) -> &'a mut Operation<'b> {
+    let header = |name: &str, description: &str| json!({"name": name, "in": "header", "schema": {"type": "string"}, "description": description});
+    operation
+        .parameter(header(
+            "If-Match",
+            "Make the change only if the layer's override still has this ETag, or with * if the \
+             layer has any override.",
+        ))
+        .parameter(header(
+            "If-None-Match",
+            "With *, make the change only if the layer is empty.",
+        ))
+        .problems(&[Problem::OverrideChanged, Problem::CommandRefused])
+}
+
 /// Declares this module's operations.
 pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
     let invalid = [
@@ -173,12 +216,12 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
             .required_token()
             .query(PARAMS)
             .json_response::<OverrideBody>(200, "The override")
+            .header::<String>("ETag", "Identifies this override, for If-Match.")
             .problems(&invalid)
             .problems(OUTAGE)
             .problems(&[Problem::NoOverride]);
 
-        routes
-            .add(Method::PUT, &path, put, api)
+        conditional(&mut routes.add(Method::PUT, &path, put, api))
             .id("replaceOverride")
             .summary("Replace one of a key's overrides")
             .key_in(location)
@@ -195,8 +238,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
             .problems(&invalid)
             .problems(OUTAGE);
 
-        routes
-            .add(Method::PATCH, &path, patch, api)
+        conditional(&mut routes.add(Method::PATCH, &path, patch, api))
             .id("setOverride")
             .summary("Change some fields of one of a key's overrides")
             .key_in(location)
@@ -208,12 +250,10 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
             .query(SET_PARAMS)
             .json_body::<SetOverrideBody>()
             .json_response::<OverrideChangeBody>(200, "The change was stored durably")
-            .problems(&[Problem::CommandRefused])
             .problems(&invalid)
             .problems(OUTAGE);
 
-        routes
-            .add(Method::DELETE, &path, delete, api)
+        conditional(&mut routes.add(Method::DELETE, &path, delete, api))
             .id("deleteOverride")
             .summary("Delete one of a key's overrides")
             .key_in(location)

@@ -16,6 +16,7 @@ use ratelimit_core::runtime::containment::contain;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
+use super::conditions::EntityTags;
 use super::{ApiRequest, ApiResult, RestApi};
 use crate::auth::{Caller, Permission};
 use crate::http::bodies::{
@@ -152,23 +153,15 @@ fn entity_tag(tag: PolicyTag) -> String {
 /// Reads `If-Match` (RFC 9110, section 13.1.1) as a list of tags, or as `None` for `*`. Weak and
 /// foreign tags match nothing, and are left out.
 fn expected_tags(headers: &HeaderMap) -> Result<Option<Vec<PolicyTag>>, ApiError> {
-    if !headers.contains_key(IF_MATCH) {
-        return Err(Problem::IfMatchRequired.with_detail(
+    match EntityTags::read(headers, &IF_MATCH) {
+        None => Err(Problem::IfMatchRequired.with_detail(
             "send If-Match with the ETag of GET /v1/policies, or `*` to replace any version",
-        ));
+        )),
+        Some(EntityTags::Any) => Ok(None),
+        Some(EntityTags::List(tags)) => Ok(Some(
+            tags.into_iter().filter_map(PolicyTag::parse).collect(),
+        )),
     }
-    let values = headers.get_all(IF_MATCH).into_iter();
-    let tags: Vec<&str> = values
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .map(str::trim)
-        .collect();
-    if tags.contains(&"*") {
-        return Ok(None);
-    }
-
-    let parse = |tag: &str| PolicyTag::parse(tag.strip_prefix('"')?.strip_suffix('"')?);
-    Ok(Some(tags.into_iter().filter_map(parse).collect()))
 }
 
 fn policy_file(tag: String, text: String) -> Response {

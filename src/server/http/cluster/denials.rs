@@ -6,17 +6,17 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::Response;
 use http::{Method, StatusCode, Uri};
-use ratelimit_cluster::overview::{DenialCount, NodeReply, RecentDenials};
+use ratelimit_cluster::overview::{DenialCount, NodeReply, NodeReport, RecentDenials};
 use ratelimit_core::policy::DenialCause;
 use ratelimit_core::protocol::admin::{DeniedKey, HotKey, HotKeys};
 use ratelimit_core::protocol::call;
-use ratelimit_core::protocol::client::Namespace;
 use ratelimit_engine::clock::wall_now_ms;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::ClusterMonitor;
 use crate::auth::{Caller, Permission};
+use crate::http::api::without_namespace;
 use crate::http::json::CauseSchema;
 use crate::http::openapi::{KeyLocation, RestOperation as _, policy_parameter};
 use crate::http::problem::{ApiError, Problem};
@@ -67,7 +67,8 @@ async fn hot_keys(
     }
 
     let replies = monitor.ask_all(|| call::admin::hot_keys(policy)).await?;
-    let is_node_missing = replies.iter().any(|reply| reply.result.is_err());
+    let gaps = Gaps::new(&replies, &monitor.latest().await?.replies);
+    let is_node_missing = !gaps.missing_nodes.is_empty();
     let answered = replies.into_iter().filter_map(|reply| reply.result.ok());
     let mut reports: Vec<_> = answered.collect();
     for report in &mut reports {
@@ -77,12 +78,7 @@ async fn hot_keys(
     for key in merged.denied.iter_mut().chain(&mut merged.shadow_denied) {
         key.estimated |= is_node_missing;
     }
-    Ok(json(StatusCode::OK, &HotKeysView::new(&merged)))
-}
-
-/// The name against which a token's patterns are matched: `throttle` for `redis/throttle`.
-fn without_namespace(policy: &str) -> &str {
-    Namespace::split(policy).map_or(policy, |(_, name)| name)
+    Ok(json(StatusCode::OK, &HotKeysView::new(&merged, gaps)))
 }
 
 /// A key's recent denials in the whole cluster. Times are in milliseconds since the Unix epoch.
@@ -150,6 +146,42 @@ struct HotKeysView<'a> {
     shadow_denied: Vec<DeniedKeyView<'a>>,
     /// For how long the shadow limits have counted every request, or null if there are none.
     trial_complete_for_ms: Option<u64>,
+    #[serde(flatten)]
+    gaps: Gaps,
+}
+
+/// What the lists lack.
+#[derive(Debug, Serialize, JsonSchema)]
+struct Gaps {
+    /// The addresses of the nodes that did not answer.
+    missing_nodes: Vec<String>,
+    /// The nodes that have restarted in the last 15 minutes, and forgotten their earlier denials.
+    restarted_nodes: Vec<RestartedNode>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+struct RestartedNode {
+    address: String,
+    /// The time since the restart.
+    age_ms: u64,
+}
+
+impl Gaps {
+    fn new(replies: &[NodeReply<HotKeys>], reports: &[NodeReply<NodeReport>]) -> Self {
+        let restart = |reply: &NodeReply<HotKeys>| {
+            let age_ms = reply.response()?.denied_span_ms;
+            let report = reports.iter().find(|report| report.node == reply.node)?;
+            let has_run_before = report.response()?.status.as_ref()?.boot_counter > 1;
+            let address = reply.address.clone();
+            (has_run_before && age_ms < HotKeys::MAX_DENIED_SPAN_MS)
+                .then_some(RestartedNode { address, age_ms })
+        };
+        let missing = replies.iter().filter(|reply| reply.result.is_err());
+        Self {
+            missing_nodes: missing.map(|reply| reply.address.clone()).collect(),
+            restarted_nodes: replies.iter().filter_map(restart).collect(),
+        }
+    }
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -176,7 +208,7 @@ struct DeniedKeyView<'a> {
 }
 
 impl<'a> HotKeysView<'a> {
-    fn new(keys: &'a HotKeys) -> Self {
+    fn new(keys: &'a HotKeys, gaps: Gaps) -> Self {
         let requested = |hot: &'a HotKey| RequestedKeyView {
             policy: &hot.policy,
             key: &hot.key,
@@ -196,6 +228,7 @@ impl<'a> HotKeysView<'a> {
             denied: keys.denied.iter().map(denied).collect(),
             shadow_denied: keys.shadow_denied.iter().map(denied).collect(),
             trial_complete_for_ms: keys.trial_complete_for_ms,
+            gaps,
         }
     }
 }

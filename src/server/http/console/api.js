@@ -1,4 +1,7 @@
+// @ts-check
 // Calls the HTTP API of the node that serves the console.
+
+/** @import { Body, Method, Options, Policy, Reply, Route } from "./types" */
 
 const TIMEOUT_MS = 8000;
 const TOKEN_ITEM = "ratelimit-token";
@@ -26,6 +29,7 @@ export class StaleGuard {
 export const token = {
   guard: new StaleGuard(),
   get: () => sessionStorage.getItem(TOKEN_ITEM),
+  /** @param {string} value */
   set(value) {
     sessionStorage.setItem(TOKEN_ITEM, value);
     token.guard.invalidate();
@@ -36,65 +40,77 @@ export const token = {
   },
 };
 
-/** Whether `role` may read overrides, denials, lists of keys and the policy file. */
+/**
+ * Whether `role` may read overrides, denials, lists of keys and the policy file.
+ * @param {string} role
+ */
 export const canView = (role) => role === "viewer" || role === "admin";
 
 /**
- * Sends a request, and never throws. Returns `{ ok, status, body }`, and after a failure also the
- * problem's `code` and a `message`. The status is 0 if there was no usable response. `parse` turns
- * the text of a successful response into the `body`, which is `null` if there is no content.
- *
- * After `isRefused`, polling should stop: asking again would not help, and the node logs every
- * refused token.
+ * Sends a request for an operation of the OpenAPI document, and never throws.
+ * @template {Method} M
+ * @template {Route} R
+ * @param {M} method
+ * @param {R} route
+ * @param {Options<M, R>} [options]
+ * @returns {Promise<Reply<Body<M, R>>>}
  */
-export async function request(path, { method = "GET", body = undefined, bearer = token.get(), parse = JSON.parse } = {}) {
-  /** @type {Record<string, string>} */
-  const headers = {};
-  if (bearer) headers.Authorization = `Bearer ${bearer}`;
-  if (body) headers["Content-Type"] = "application/json";
+export async function request(method, route, { path, query, headers, body, bearer = token.get() } = {}) {
+  const allHeaders = new Headers(presentEntries(headers));
+  if (bearer) allHeaders.set("Authorization", `Bearer ${bearer}`);
+  if (body) allHeaders.set("Content-Type", "application/json");
   try {
-    const response = await fetch(path, {
-      method,
-      headers,
+    const response = await fetch(relativeUrl(route, path, query), {
+      method: method.toUpperCase(),
+      headers: allHeaders,
       body: JSON.stringify(body),
       cache: "no-store",
       signal: AbortSignal.timeout(TIMEOUT_MS),
     });
     const { ok, status } = response;
     const text = await response.text();
-    const hasContent = method !== "HEAD" && status !== 204;
-    if (ok) return { ok, status, body: hasContent ? parse(text) : null };
-    // A proxy in front of the node does not answer with problem details.
-    const isProblem = text && response.headers.get("Content-Type")?.includes("json");
-    const { code, detail = `the request failed with HTTP status ${status}` } = isProblem ? JSON.parse(text) : {};
-    const isRefused = status >= 400 && status < 500;
-    return { ok, status, code, isRefused, message: `${detail[0].toUpperCase()}${detail.slice(1)}.` };
+    const type = response.headers.get("Content-Type") ?? "";
+    // A proxy in front of the node may answer with a page of its own, even with the status 200.
+    if (ok && type.includes("html")) return { ok: false, status: 0, isRefused: false, message: "A proxy has answered instead of the node." };
+    const content = text && type.includes("json") ? JSON.parse(text) : text;
+    if (ok) return { ok, status, body: content };
+    const { code, detail = `the request failed with HTTP status ${status}` } = content;
+    return { ok, status, code, isRefused: status === 401 || status === 403, message: toSentence(detail) };
   } catch {
-    return { ok: false, status: 0, message: "The node did not respond." };
+    return { ok: false, status: 0, isRefused: false, message: "The node did not respond." };
   }
 }
 
-export const policyPath = (policy) => `v1/cluster/policies/${encodeURIComponent(policy)}`;
-
-export const looksLikeHash = (text) => /^hash:[0-9a-f]{32}-[0-9a-f]{8}$/.test(text);
-
-/** Names a key that the node has listed. There, a key that looks like a hash always is one. */
-export function listedKey({ policy, key }) {
-  return looksLikeHash(key) ? { policy, key_hash: key } : { policy, key };
-}
-
-/** The key goes in the query, because browsers remove the path segments `.` and `..`. */
-export function keyPath(resource, { policy, key, key_hash }, layer) {
-  const query = key_hash ? `key_hash=${encodeURIComponent(key_hash)}` : `key=${encodeURIComponent(key)}`;
-  const path = `v1/${resource}/${encodeURIComponent(policy)}?${query}`;
-  return layer ? `${path}&layer=${layer}` : path;
+/**
+ * It has no leading slash, so that a proxy can serve the console under any path.
+ * @param {string} route
+ * @param {unknown} path
+ * @param {unknown} query
+ */
+function relativeUrl(route, path, query) {
+  const values = Object.fromEntries(presentEntries(path));
+  const filled = route.slice(1).replace(/\{(\w+)\}/g, (_, name) => encodeURIComponent(values[name]));
+  const search = new URLSearchParams(presentEntries(query));
+  return search.size > 0 ? `${filled}?${search}` : filled;
 }
 
 /**
- * The path for a GET or a DELETE that is about one key. The lookup form has already refused
- * a hash in place of a text, so a text that resembles one comes from a listing or a link.
+ * @param {unknown} parameters
+ * @returns {[string, string][]}
  */
-export function literalKeyPath(resource, target, layer) {
-  const path = keyPath(resource, target, layer);
-  return target.key_hash ? path : `${path}&literal=true`;
+function presentEntries(parameters) {
+  const entries = Object.entries(parameters ?? {}).filter(([, value]) => value !== undefined && value !== "");
+  return entries.map(([name, value]) => [name, String(value)]);
 }
+
+/**
+ * The node's messages begin in lower case, and have no full stop.
+ * @param {string} message
+ */
+export const toSentence = (message) => `${message[0].toUpperCase()}${message.slice(1)}.`;
+
+/**
+ * @param {string} policy
+ * @returns {Promise<Reply<Policy>>}
+ */
+export const readPolicy = (policy) => request("get", "/v1/cluster/policies/{policy}", { path: { policy } });

@@ -9,11 +9,14 @@ import { lookupPage } from "./console/lookup.js";
 import { showNodes } from "./console/nodes.js";
 import { overridesPage } from "./console/overrides.js";
 import { policyPage } from "./console/policy.js";
-import { currentRoute, forgetPrivateUrls } from "./console/router.js";
+import { currentRoute } from "./console/router.js";
 import { existing, showTraffic } from "./console/traffic.js";
 import { usagePage } from "./console/usage.js";
+import { warning } from "./console/widgets.js";
 
 const POLL_INTERVAL_MS = 2000;
+/** Set in the session's storage while the page reloads because its token has stopped working. */
+const REVOKED_ITEM = "ratelimit-token-revoked";
 
 /**
  * The pages by name. Each may have these methods:
@@ -110,7 +113,7 @@ async function refreshCluster() {
   if (isLocked && !token.get()) return;
   const bearer = token.get();
   const isStale = token.guard.watch();
-  const response = await request("v1/cluster", { bearer });
+  const response = await request("get", "/v1/cluster", { bearer });
   if (isStale()) return;
   isLocked = response.status === 401;
   if (response.ok) {
@@ -125,8 +128,8 @@ async function refreshCluster() {
     policies = existing(cluster.policies);
     if (isFirst) openPage();
   } else if (isLocked) {
+    if (bearer) return dropRevokedToken();
     policies = null;
-    if (bearer) signOut();
     updatedAt = null;
     showFreshness("none");
     showBanner({
@@ -152,12 +155,12 @@ async function refreshSession() {
   const bearer = token.get();
   if (!bearer || role === "probe") return;
   const isStale = token.guard.watch();
-  const response = await request("v1/token", { bearer });
+  const response = await request("get", "/v1/token", { bearer });
   if (isStale()) return;
-  if (response.status === 401 || response.code === "no-token") return signOut();
+  if (response.status === 401 || response.code === "no-token") return dropRevokedToken();
   if (response.ok && response.body.role !== role) setRole(response.body.role);
   if (!canView(role)) return;
-  const hotKeys = await request("v1/hot-keys", { bearer });
+  const hotKeys = await request("get", "/v1/hot-keys", { bearer });
   if (!isStale()) showMostDeniedKeys(hotKeys);
 }
 
@@ -175,18 +178,22 @@ function setRole(value) {
 }
 
 function signIn() {
-  const text = "With an admin token, you can view and change keys. With a viewer token, you can only view them. With a client token, you can only look up a key's usage. The token is stored only in this browser tab.";
+  const paragraphs = [
+    "`tools/dev` and `ratelimitd dev` print the admin token when they start. `ratelimitd start` keeps it in `data/admin.token`. For any other cluster, ask its operator for a token.",
+    "With an admin token, you can view and change keys. With a viewer token, you can only view them. With a client token, you can only look up a key's usage. The token is stored only in this browser tab.",
+  ];
   openDialog({
     title: "Sign in",
-    text: [html("p", {}, text)],
+    text: paragraphs.map((text) => html("p", {}, sentence(text))),
     fields: ["sign-in-fields"],
     button: "Sign in",
     submit: async (values) => {
       const bearer = values.token.trim();
-      const response = await request("v1/token", { bearer });
+      const response = await request("get", "/v1/token", { bearer });
       if (response.status === 401) return "This token is not valid.";
       if (!response.ok) return response.message;
       token.set(bearer);
+      update(byId("session-notice"));
       const isStale = token.guard.watch();
       // The pages take their defaults from the policies, of which this token may have only some.
       await refreshCluster();
@@ -197,11 +204,23 @@ function signIn() {
   });
 }
 
-function signOut() {
+/** A reload is the one sure way to forget all that the token has shown. */
+function forgetSession() {
   token.clear();
-  forgetPrivateUrls();
-  closeDialog();
-  setRole("anonymous");
+  document.body.hidden = true;
+  location.reload();
+}
+
+function signOut() {
+  // The parameters may name a key.
+  history.replaceState(null, "", `#${currentPageName()}`);
+  forgetSession();
+}
+
+/** The URL stays, so that the user is back on the same page after signing in again. */
+function dropRevokedToken() {
+  sessionStorage.setItem(REVOKED_ITEM, "true");
+  forgetSession();
 }
 
 /** Waits for each refresh to finish, so that requests cannot pile up at a slow node. */
@@ -232,11 +251,15 @@ document.addEventListener("visibilitychange", () => {
   refreshCluster();
 });
 
+if (sessionStorage.getItem(REVOKED_ITEM)) {
+  sessionStorage.removeItem(REVOKED_ITEM);
+  update(byId("session-notice"), warning("You were signed out, because the node no longer accepts your token. It may have been revoked or replaced."));
+}
 showFreshness("none");
 setRole(role);
 poll(refreshCluster);
 // Only the main listener serves the API's description.
-const { status } = await request("openapi.json", { method: "HEAD", bearer: null });
+const { status } = await request("head", "/openapi.json", { bearer: null });
 if (status === 404) setRole("probe");
 else if (!token.get()) setRole("anonymous");
 poll(refreshSession);

@@ -1,16 +1,23 @@
+// @ts-check
 // The recent denials of one key, by minute and cause.
 
-import { listedKey, literalKeyPath, request, StaleGuard } from "./api.js";
+/** @import { Cause, RecentDenials, Target } from "./types" */
+import { request, StaleGuard } from "./api.js";
 import { byId, html, sentence, update } from "./dom.js";
 import * as format from "./format.js";
-import { column, errorMessage, placeholder, table } from "./widgets.js";
+import { keyParameters } from "./key-names.js";
+import { column, errorMessage, placeholder, table, warning } from "./widgets.js";
 
 const body = byId("denials-body");
 
-/** The key that is shown, as `{ policy, key, key_hash, isRefused }`, or `null`. */
+/** @type {Target | null} */
 let current = null;
 const guard = new StaleGuard();
 
+/** @param {Target} target */
+export const readDenials = (target) => request("get", "/v1/denials/{policy}", keyParameters(target));
+
+/** @param {Cause} cause */
 export function describeCause({ type, limit, reserved }) {
   switch (type) {
     case "limit":
@@ -28,25 +35,29 @@ export function describeCause({ type, limit, reserved }) {
   }
 }
 
-/** Shows the denials of `target` from the next refresh on, or none if it is `null`. */
+/**
+ * Shows the denials of `target` from the next refresh on.
+ * @param {Target | null} target
+ */
 export function openDenials(target) {
   guard.invalidate();
-  current = target && { policy: target.policy, key: target.key, key_hash: target.key_hash };
+  current = target;
   update(body, current && placeholder("Loading…"));
 }
 
-/** Returns the key as the node lists it, or `null` if the node has not said. */
+/** Returns what it shows, if the node has answered. */
 export async function refreshDenials() {
-  if (!current || current.isRefused) return null;
+  if (!current) return undefined;
   const isStale = guard.watch();
-  const response = await request(literalKeyPath("denials", current));
-  if (isStale()) return null;
-  current.isRefused = response.isRefused;
+  const response = await readDenials(current);
+  if (isStale()) return undefined;
+  if (response.isRefused) current = null;
   if (response.ok) update(body, describeRecord(response.body));
   else update(body, html("div", { class: "placeholder" }, errorMessage(response.message)));
-  return response.ok ? listedKey(response.body) : null;
+  return response.body;
 }
 
+/** @param {RecentDenials} record */
 function describeRecord(record) {
   const { denials, shadow_denials, complete_since_ms, estimated } = record;
   const leftOut = "Requests that were rejected because of an outage, or by a client's denial cache, are never listed.";
@@ -62,42 +73,55 @@ function describeRecord(record) {
   ].flat();
 }
 
-/** Nodes forget denials when they restart, so an empty record must say how far back it goes. */
+/**
+ * Nodes forget denials when they restart, so an empty record must say how far back it goes.
+ * @param {RecentDenials} record
+ */
 export function describeNoDenials({ complete_since_ms }) {
   if (complete_since_ms === null) return "No denials were recorded, but some may be missing.";
   return `No denials since ${format.second(complete_since_ms)}.`;
 }
 
+/** @param {number | null} completeSince */
 function describeCoverage(completeSince) {
   if (completeSince === null) return "This list may be incomplete.";
   return `This list is complete from ${format.second(completeSince)} onwards. Earlier denials may be missing.`;
 }
 
+/** @param {RecentDenials} record */
 function warnings({ missing_nodes, estimated }) {
-  const texts = [
+  return warning(
     missing_nodes.length > 0 && `${format.list(missing_nodes)} did not respond, so some denials may be missing.`,
     estimated && "These counts are estimates and may be too low, because thousands of this policy's keys had denials or would-be denials within one minute.",
-  ].filter(Boolean);
-  const paragraphs = texts.map((text) => html("p", {}, text));
-  return texts.length > 0 && html("div", { "data-id": "warnings", class: "notice warn" }, html("div", {}, paragraphs));
+  );
 }
 
-/** A day has many minutes, so the table scrolls. */
+/**
+ * A day has many minutes, so the table scrolls.
+ * @param {string} id
+ * @param {string} label
+ * @param {RecentDenials["denials"]} entries
+ * @param {boolean} isEstimate
+ */
 function minutes(id, label, entries, isEstimate) {
-  const row = ({ minute_ms, cause, count }) =>
+  const rows = entries.map(({ minute_ms, cause, count }) =>
     html(
       "tr",
       { "data-id": JSON.stringify([minute_ms, cause]) },
       html("th", { scope: "row" }, minuteInBothZones(minute_ms)),
       html("td", {}, describeCause(cause)),
       html("td", { class: "number" }, format.estimate(count, isEstimate)),
-    );
+    ),
+  );
   const columns = [column("Time"), column("Cause"), column("Count", "number")];
   const attributes = { "data-id": id, class: "scroll", tabindex: 0, role: "group", "aria-label": label };
-  return html("div", attributes, table(columns, entries.map(row)));
+  return html("div", attributes, table(columns, rows));
 }
 
-/** The customer who reports a denial may be in another time zone, and logs are often in UTC. */
+/**
+ * The customer who reports a denial may be in another time zone, and logs are often in UTC.
+ * @param {number} ms
+ */
 function minuteInBothZones(ms) {
   const local = format.minute(ms);
   const utc = format.minuteInUtc(ms);

@@ -1,83 +1,127 @@
+// @ts-check
 // The lists of the keys with the most denials, and with the most would-be denials.
 
+/** @import { DeniedKey, HotKeys, Reply } from "./types" */
 import { canView, request, StaleGuard } from "./api.js";
 import { describeCause } from "./denials.js";
 import { bar, byId, html, update } from "./dom.js";
 import * as format from "./format.js";
-import { withQuery } from "./router.js";
-import { accessNotice, column, keyLink, placeholder, table } from "./widgets.js";
+import { accessNotice, column, keyLink, placeholder, table, warning } from "./widgets.js";
 
-/** The two lists on a policy's page, by their field in the response. */
-const POLICY_LISTS = {
-  denied: { id: "policy-denied", className: "denied", emptyText: "No keys were denied." },
-  shadow_denied: { id: "policy-shadow-denied", className: "shadow-denied", emptyText: "No keys would have been denied." },
-};
+/** @typedef {{ id: string, field: "denied" | "shadow_denied", className: string, emptyText: string, showsPolicy?: boolean }} List */
 
-const OVERVIEW_LIST = { ...POLICY_LISTS.denied, id: "hot-keys", showsPolicy: true };
+/** The most keys that a node lists. */
+const MAX_KEYS = 20;
+
+/** @type {List[]} */
+const POLICY_LISTS = [
+  { id: "policy-denied", field: "denied", className: "denied", emptyText: "No keys were denied." },
+  { id: "policy-shadow-denied", field: "shadow_denied", className: "shadow-denied", emptyText: "No keys would have been denied." },
+];
+
+const OVERVIEW_LIST = { ...POLICY_LISTS[0], id: "hot-keys", showsPolicy: true };
 
 let role = "unknown";
-/** The policy whose lists are shown, as `{ policy, isRefused }`, or `null`. */
+/**
+ * The policy whose lists are polled.
+ * @type {string | null}
+ */
 let current = null;
 const guard = new StaleGuard();
 
+/** @param {string} value */
 export function setDeniedKeysRole(value) {
   role = value;
   showNotice(OVERVIEW_LIST, accessNotice(role, "these keys"));
   openDeniedKeys(null);
 }
 
-/** Shows a response of `/v1/hot-keys` in the overview. */
+/**
+ * Shows the keys of all policies in the overview.
+ * @param {Reply<HotKeys>} response
+ */
 export function showMostDeniedKeys(response) {
-  show(OVERVIEW_LIST, "denied", response);
+  show(OVERVIEW_LIST, response);
 }
 
+/** @param {string | null} policy */
 export function openDeniedKeys(policy) {
   guard.invalidate();
-  current = policy && canView(role) ? { policy } : null;
-  for (const list of Object.values(POLICY_LISTS)) showNotice(list, accessNotice(role, "these keys"));
+  current = canView(role) ? policy : null;
+  for (const list of POLICY_LISTS) showNotice(list, accessNotice(role, "these keys"));
 }
 
 export async function refreshDeniedKeys() {
-  if (!current || current.isRefused) return;
+  if (!current) return;
   const isStale = guard.watch();
-  const response = await request(withQuery("v1/hot-keys", { policy: current.policy }));
+  const response = await request("get", "/v1/hot-keys", { query: { policy: current } });
   if (isStale()) return;
-  current.isRefused = response.isRefused;
-  for (const [field, list] of Object.entries(POLICY_LISTS)) show(list, field, response);
+  if (response.isRefused) current = null;
+  for (const list of POLICY_LISTS) show(list, response);
 }
 
+/**
+ * @param {List} list
+ * @param {HTMLElement} notice
+ */
 function showNotice({ id }, notice) {
   update(byId(`${id}-caption`));
   update(byId(`${id}-body`), notice);
 }
 
-function show(list, field, response) {
+/**
+ * @param {List} list
+ * @param {Reply<HotKeys>} response
+ */
+function show(list, response) {
   if (response.ok) {
-    const entries = response.body[field];
-    update(byId(`${list.id}-caption`), caption(field, response.body));
-    update(byId(`${list.id}-body`), entries.length > 0 ? keyTable(list, entries) : placeholder(list.emptyText));
+    const entries = response.body[list.field];
+    const gaps = describeGaps(response.body);
+    const emptyText = gaps ? "No keys were recorded." : list.emptyText;
+    update(byId(`${list.id}-caption`), caption(list, response.body));
+    update(byId(`${list.id}-body`), gaps, entries.length > 0 ? keyTable(list, entries) : placeholder(emptyText));
   } else if (response.status) {
     // If the node does not answer at all, the banner says so and the keys are greyed out.
     showNotice(list, placeholder(response.message));
   }
 }
 
-function caption(field, { denied_span_ms, trial_complete_for_ms }) {
-  const span = `last ${format.duration(denied_span_ms)}`;
-  if (field !== "shadow_denied" || trial_complete_for_ms === null) return span;
-  return `${span}; every request counted for the last ${format.duration(trial_complete_for_ms)}`;
+/** @param {HotKeys} keys */
+function describeGaps({ missing_nodes, restarted_nodes }) {
+  const restarted = format.list(restarted_nodes.map(({ address }) => address));
+  const completeFor = format.duration(Math.min(...restarted_nodes.map(({ age_ms }) => age_ms)));
+  return warning(
+    missing_nodes.length > 0 && `This list is incomplete, because ${format.list(missing_nodes)} did not respond.`,
+    restarted_nodes.length > 0 && `Denials from more than ${completeFor} ago may be missing, because ${restarted} restarted.`,
+  );
 }
 
+/**
+ * @param {List} list
+ * @param {HotKeys} keys
+ */
+function caption({ field }, keys) {
+  const isFull = keys[field].length >= MAX_KEYS;
+  const span = `${isFull ? `top ${MAX_KEYS} of the ` : ""}last ${format.duration(keys.denied_span_ms)}`;
+  if (field !== "shadow_denied" || keys.trial_complete_for_ms === null) return span;
+  return `${span}; every request counted for the last ${format.duration(keys.trial_complete_for_ms)}`;
+}
+
+/**
+ * @param {List} list
+ * @param {DeniedKey[]} entries
+ */
 function keyTable({ className, showsPolicy = false }, entries) {
   const max = Math.max(...entries.map(({ count }) => count));
-  const row = ({ policy, key, count, cause, estimated }) =>
+  const rows = entries.map(({ policy, key, count, cause, estimated }) =>
     html(
       "tr",
       { "data-id": JSON.stringify([policy, key]) },
       html("th", { scope: "row" }, keyLink({ policy, key }), html("div", { class: "caption" }, describeCause(cause))),
       showsPolicy && html("td", {}, policy),
       html("td", { class: "number" }, format.estimate(count, estimated), bar(count / max, className)),
-    );
+    ),
+  );
   const columns = [column("Key and main cause"), showsPolicy && column("Policy"), column("Count", "number")];
-  return table(columns, entries.map(row));
+  return table(columns, rows);
 }

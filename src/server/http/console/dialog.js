@@ -1,46 +1,67 @@
+// @ts-check
 // The modal dialog, for signing in and for confirming an action.
 
 import { StaleGuard } from "./api.js";
-import { byId, sentence } from "./dom.js";
+import { byId, inputOf, sentence } from "./dom.js";
 
 const dialog = /** @type {HTMLDialogElement} */ (byId("dialog"));
-const form = dialog.querySelector("form");
+const form = /** @type {HTMLFormElement} */ (dialog.querySelector("form"));
 const guard = new StaleGuard();
 
-/** The open dialog's `submit`, or `null` while it is running. */
-let onSubmit = null;
-/** Gets the focus if the action removes the button that opened the dialog. */
-let container = null;
+/**
+ * @typedef {object} Dialog
+ * @property {string} title
+ * @property {Node[]} text
+ * @property {string[]} [fields] The ids of templates.
+ * @property {Record<string, { value: string, label: string }[]>} [choices] For the top of a field's list.
+ * @property {Record<string, string | number | undefined>} [values] The fields' initial values.
+ * @property {string} [button] Without it, the dialog can only be closed.
+ * @property {boolean} [isDestructive]
+ * @property {(values: Record<string, string>) => Promise<string | Dialog | null>} [submit]
+ *   Resolves to an error message, to a dialog that takes this one's place, or to `null` to close it.
+ */
 
 /**
- * Opens the dialog. `fields` has the ids of templates. By the name of a field, `choices` has
- * `{ value, label }`s to put at the top of a list, and `values` has initial values.
- *
- * `submit` receives the entered values. It resolves to an error message, which keeps the dialog
- * open, or to nothing.
+ * The open dialog's `submit`, unless that is running.
+ * @type {Dialog["submit"]}
  */
-export function openDialog({ title, text, fields = [], choices = {}, values = {}, button, isDestructive = false, submit }) {
+let onSubmit;
+/**
+ * Gets the focus if the action removes the button that opened the dialog.
+ * @type {HTMLElement | null | undefined}
+ */
+let container;
+
+/** @param {Dialog} content */
+export function openDialog(content) {
+  fill(content);
+  container = document.activeElement?.closest("[tabindex]");
+  dialog.showModal();
+}
+
+/** @param {Dialog} content */
+function fill({ title, text, fields = [], choices = {}, values = {}, button, isDestructive = false, submit }) {
   const templates = /** @type {HTMLTemplateElement[]} */ (fields.map(byId));
   byId("dialog-title").textContent = title;
   byId("dialog-text").replaceChildren(...text);
   byId("dialog-fields").replaceChildren(...templates.map(({ content }) => content.cloneNode(true)));
   byId("dialog-error").replaceChildren();
-  byId("dialog-submit").textContent = button;
+  byId("dialog-cancel").textContent = button ? "Cancel" : "Close";
+  byId("dialog-submit").hidden = !button;
+  byId("dialog-submit").textContent = button ?? "";
   byId("dialog-submit").className = isDestructive ? "primary danger" : "primary";
   for (const [name, list] of Object.entries(choices)) {
-    form.elements[name].prepend(...list.map(({ value, label }) => new Option(label, value)));
+    inputOf(form, name).prepend(...list.map(({ value, label }) => new Option(label, value)));
   }
-  for (const [name, value] of Object.entries(values)) form.elements[name].value = value ?? "";
+  for (const [name, value] of Object.entries(values)) inputOf(form, name).value = String(value ?? "");
   guard.invalidate();
   onSubmit = submit;
-  container = document.activeElement.closest("[tabindex]");
-  dialog.showModal();
 }
 
 export function closeDialog() {
   if (!dialog.open) return;
   dialog.close();
-  if (!document.activeElement.closest(".top, main")) container?.focus({ preventScroll: true });
+  if (!document.activeElement?.closest(".top, main")) container?.focus({ preventScroll: true });
   // They may hold a token or a key.
   for (const id of ["dialog-text", "dialog-fields", "dialog-error"]) byId(id).replaceChildren();
 }
@@ -49,16 +70,24 @@ form.addEventListener("submit", async (event) => {
   event.preventDefault();
   const submit = onSubmit;
   if (!submit) return;
-  onSubmit = null;
+  onSubmit = undefined;
   form.ariaBusy = "true";
   const isStale = guard.watch();
-  const error = await submit(Object.fromEntries(new FormData(form)));
+  const entries = [...new FormData(form)].map(([name, value]) => [name, String(value)]);
+  const outcome = await submit(Object.fromEntries(entries));
   form.ariaBusy = null;
   // The user may have moved on to another dialog.
   if (isStale() || !dialog.open) return;
   onSubmit = submit;
-  if (error) byId("dialog-error").replaceChildren(...sentence(error));
-  else closeDialog();
+  if (outcome === null) {
+    closeDialog();
+  } else if (typeof outcome === "string") {
+    byId("dialog-error").replaceChildren(...sentence(outcome));
+  } else {
+    fill(outcome);
+    // A second press of Enter must not confirm what the user has not read yet.
+    byId("dialog-cancel").focus();
+  }
 });
 
 byId("dialog-cancel").addEventListener("click", closeDialog);

@@ -1,12 +1,16 @@
 // Builds and updates the document. Strings only ever become text nodes or attribute values, so a
 // key cannot inject markup.
 
+/** @type {(id: string) => HTMLElement} */
 export const byId = (id) => document.getElementById(id);
 
 /** @returns {HTMLInputElement} */
 export const inputOf = (form, name) => form.elements[name];
 
-/** Calls `listener` with the `dataset` of whatever is clicked within `container`. */
+/**
+ * Calls `listener` with the `dataset` of whatever is clicked within `container`.
+ * @param {(dataset: DOMStringMap) => void} listener
+ */
 export function onClick(container, listener) {
   container.addEventListener("click", ({ target }) => listener(target.dataset));
 }

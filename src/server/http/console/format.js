@@ -94,16 +94,8 @@ function utcOffset(ms) {
   return minutes > 0 ? `${sign}${hours}:${minutes}` : `${sign}${hours}`;
 }
 
-/** Everything but visible ASCII characters and single spaces within the text, and the backslash. */
-const AMBIGUOUS = /[^ -~]|\\|(?<=^| ) | (?= |$)/gu;
-const SHORT_ESCAPES = { "\t": "\\t", "\r": "\\r", "\n": "\\n", "\\": "\\\\" };
-const LETTER_OR_DIGIT = /[\p{Alphabetic}\p{N}]/u;
-
-const escapeCharacter = (character) => SHORT_ESCAPES[character] ?? `\\u{${character.codePointAt(0).toString(16)}}`;
-
-/** Writes a key so that no other key looks the same, by the rule that `escape_key` in Rust explains. */
-export function escapeKey(key) {
-  const readable = key.replace(AMBIGUOUS, (character) => (LETTER_OR_DIGIT.test(character) ? character : escapeCharacter(character)));
-  const exact = key.replace(AMBIGUOUS, escapeCharacter);
-  return readable === exact ? exact : `${readable} (${exact})`;
-}
+/**
+ * Rounds up to a second like `Retry-After`, so that whoever waits this long has waited long enough.
+ * @param {number} ms
+ */
+export const wait = (ms) => duration(Math.ceil(ms / 1000) * 1000);

@@ -1,12 +1,15 @@
+// @ts-check
 // A table of keys that the API lists with a cursor.
 //
 // The API's pages are unordered and may be empty. So this reads many of them, and then sorts,
-// searches and pages what it has read. It does not poll, because a listing involves every node.
+// searches and pages what it has read. A listing involves every node, so only a failed one is
+// polled.
 
-import { request, StaleGuard } from "./api.js";
-import { html, onClick, update } from "./dom.js";
+/** @import { Reply } from "./types" */
+import { StaleGuard } from "./api.js";
+import { html, inputOf, onClick, update } from "./dom.js";
 import * as format from "./format.js";
-import { withQuery } from "./router.js";
+import { escapeKey } from "./key-names.js";
 import { errorMessage, placeholder, table } from "./widgets.js";
 
 const ROWS_PER_PAGE = 25;
@@ -15,34 +18,68 @@ const PAGE_TIMEOUT_MS = 5000;
 const MAX_ENTRIES_PER_READ = 10_000;
 const MAX_REQUESTS_PER_READ = 100;
 
+/**
+ * What to list.
+ * @template Entry
+ * @typedef {object} Source
+ * @property {Record<string, string>} filter The values of the form's fields.
+ * @property {(paging: { cursor?: string, timeout_ms: number }) => Promise<Reply<Page<Entry>>>} readPage
+ * @property {() => Promise<string>} describeEmpty Says why there are no entries.
+ */
+
+/**
+ * @template Entry
+ * @typedef {{ entries: Entry[], next_cursor: string | null }} Page
+ */
+
+/**
+ * A source, and what has been read of it.
+ * @template Entry
+ * @typedef {object} Scan
+ * @property {Source<Entry>} source
+ * @property {"reading" | "complete" | "paused" | "failed" | "refused"} state
+ * @property {Entry[]} entries
+ * @property {number} startedAt
+ * @property {string} [cursor]
+ * @property {string} [message] Why it has failed, or why it is empty.
+ */
+
+/** @template {{ key: string }} Entry */
 export class Listing {
   #options;
   #form;
   #search;
   #body;
-  /** The filter and what has been read for it, or `null` while a notice is shown. */
+  /**
+   * It is `null` while a notice is shown.
+   * @type {Scan<Entry> | null}
+   */
   #scan = null;
   #guard = new StaleGuard();
   #pageIndex = 0;
 
   /**
-   * The responses of `path` have their entries in `field`. `compare` orders the entries, `row`
-   * renders one, and `columns` returns the header cells.
+   * `compare` orders the entries, `row` renders one, and `columns` returns the header cells.
+   * @param {HTMLElement} card
+   * @param {{ compare: (a: Entry, b: Entry) => number, columns: () => unknown[], row: (entry: Entry) => HTMLElement }} options
    */
-  constructor(card, { path, field, compare, columns, row }) {
-    this.#options = { path, field, compare, columns, row };
+  constructor(card, options) {
+    this.#options = options;
     this.#form = card.querySelector("form");
-    this.#search = card.querySelector("[type=search]");
+    this.#search = /** @type {HTMLInputElement} */ (card.querySelector("[type=search]"));
     this.#body = card.querySelector(".listing");
 
     this.#search.addEventListener("input", () => this.#turnTo(0));
     onClick(this.#body, (dataset) => {
       if (dataset.turnTo) this.#turnTo(Number(dataset.turnTo));
-      if (dataset.readMore) this.#read();
+      if (dataset.readMore && this.#scan) this.#start(this.#scan);
     });
   }
 
-  /** Forgets all keys, and shows `notice` instead. */
+  /**
+   * Forgets all keys, and shows `notice` instead.
+   * @param {HTMLElement} notice
+   */
   clear(notice) {
     this.#guard.invalidate();
     this.#scan = null;
@@ -50,53 +87,74 @@ export class Listing {
     update(this.#body, notice);
   }
 
-  /** Lists from the start. `filter` has the API's parameters, which also name the form's fields. */
-  load(filter, emptyText) {
-    for (const [name, value] of Object.entries(filter)) this.#form.elements[name].value = value;
-    const isSameFilter = JSON.stringify(filter) === JSON.stringify(this.#scan?.filter);
+  /**
+   * Lists from the start.
+   * @param {Source<Entry>} source
+   */
+  load(source) {
+    for (const [name, value] of Object.entries(source.filter)) inputOf(this.#form, name).value = value;
+    const isSameFilter = JSON.stringify(source.filter) === JSON.stringify(this.#scan?.source.filter);
     if (!isSameFilter) this.#pageIndex = 0;
     this.#guard.invalidate();
-    this.#scan = { filter, emptyText, entries: [], cursor: null, state: "reading", startedAt: Date.now() };
-    return this.#read();
+    this.#scan = { source, entries: [], state: "reading", startedAt: Date.now() };
+    return this.#start(this.#scan);
   }
 
   async reload() {
-    if (this.#scan) await this.load(this.#scan.filter, this.#scan.emptyText);
+    if (this.#scan) await this.load(this.#scan.source);
   }
 
-  find(predicate) {
-    return this.#scan.entries.find(predicate);
-  }
-
-  async #read() {
+  /** Continues a listing that has failed. Its error stays on the page until that succeeds. */
+  async retry() {
     const scan = this.#scan;
+    if (scan?.state !== "failed") return;
+    if (scan.entries.length === 0) scan.startedAt = Date.now();
+    await this.#read(scan);
+  }
+
+  /** @param {(entry: Entry) => boolean} predicate */
+  find(predicate) {
+    return this.#scan?.entries.find(predicate);
+  }
+
+  /** @param {Scan<Entry>} scan */
+  #start(scan) {
     scan.state = "reading";
     this.#draw();
-    scan.state = await this.#readPages(scan);
+    return this.#read(scan);
+  }
+
+  /** @param {Scan<Entry>} scan */
+  async #read(scan) {
+    const state = await this.#readPages(scan);
+    if (state === "complete" && scan.entries.length === 0) scan.message = await scan.source.describeEmpty();
+    scan.state = state;
     scan.entries.sort(this.#options.compare);
     this.#draw();
   }
 
-  /** Returns the scan's next state: `complete`, `paused` or `failed`. */
+  /**
+   * Returns the scan's next state.
+   * @param {Scan<Entry>} scan
+   */
   async #readPages(scan) {
-    const { path, field } = this.#options;
     const maxEntries = scan.entries.length + MAX_ENTRIES_PER_READ;
     const isStale = this.#guard.watch();
     for (let sent = 0; sent < MAX_REQUESTS_PER_READ; sent++) {
-      const params = { ...scan.filter, cursor: scan.cursor, timeout_ms: PAGE_TIMEOUT_MS };
-      const response = await request(withQuery(path, params));
+      const response = await scan.source.readPage({ cursor: scan.cursor, timeout_ms: PAGE_TIMEOUT_MS });
       if (!response.ok) {
-        scan.error = response.message;
-        return "failed";
+        scan.message = response.message;
+        return response.isRefused ? "refused" : "failed";
       }
-      scan.entries.push(...response.body[field]);
+      scan.entries.push(...response.body.entries);
+      if (!response.body.next_cursor) return "complete";
       scan.cursor = response.body.next_cursor;
-      if (!scan.cursor) return "complete";
       if (isStale() || scan.entries.length >= maxEntries) break;
     }
     return "paused";
   }
 
+  /** @param {number} pageIndex */
   #turnTo(pageIndex) {
     this.#pageIndex = pageIndex;
     this.#draw();
@@ -108,9 +166,9 @@ export class Listing {
     if (scan.state === "reading") return update(this.#body, placeholder("Loading…"));
 
     const needle = this.#search.value.toLowerCase();
-    const matches = scan.entries.filter(({ key }) => key.toLowerCase().includes(needle));
+    const matches = scan.entries.filter(({ key }) => [key, escapeKey(key)].some((text) => text.toLowerCase().includes(needle)));
     const notice = scan.state !== "complete" && incompleteNotice(scan);
-    if (scan.entries.length === 0) return update(this.#body, notice || placeholder(scan.emptyText));
+    if (scan.entries.length === 0) return update(this.#body, notice || placeholder(scan.message));
     if (matches.length === 0) return update(this.#body, notice, placeholder("No keys match your search."));
 
     const pageCount = Math.ceil(matches.length / ROWS_PER_PAGE);
@@ -129,20 +187,26 @@ export class Listing {
   }
 }
 
-/** The attribute `disabled` would take the focus away on the last page. */
+/**
+ * The attribute `disabled` would take the focus away on the last page.
+ * @param {string} label
+ * @param {number} pageIndex
+ * @param {number} pageCount
+ */
 function pageButton(label, pageIndex, pageCount) {
   const exists = pageIndex >= 0 && pageIndex < pageCount;
   return html("button", { type: "button", "aria-disabled": !exists, "data-turn-to": exists && pageIndex }, label);
 }
 
-function incompleteNotice({ state, error, entries }) {
-  const hasFailed = state === "failed";
+/** @param {Pick<Scan<unknown>, "state" | "message" | "entries">} scan */
+function incompleteNotice({ state, message, entries }) {
+  const hasFailed = state !== "paused";
   const count = format.plural(entries.length, "entry", "entries");
   const extent = `This list is incomplete. Sorting and searching apply only to the ${count} loaded so far.`;
   return html(
     "div",
     { class: `notice ${hasFailed ? "bad" : "warn"}` },
-    html("div", {}, hasFailed && errorMessage(error), (!hasFailed || entries.length > 0) && html("p", {}, extent)),
-    html("button", { type: "button", "data-read-more": true }, hasFailed ? "Try again" : "Load more"),
+    html("div", {}, hasFailed && errorMessage(message), (!hasFailed || entries.length > 0) && html("p", {}, extent)),
+    !hasFailed && html("button", { type: "button", "data-read-more": true }, "Load more"),
   );
 }

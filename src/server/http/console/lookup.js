@@ -1,15 +1,32 @@
-// The page of one key: its usage, its recent denials, its layers, and the admin actions on it.
+// @ts-check
+// The page of one key: reads the form, polls the node's explanation, and offers the admin actions.
 
-import { RESET, confirmAction, removeLayer, setLayer } from "./actions.js";
-import { canView, literalKeyPath, looksLikeHash, policyPath, request, StaleGuard } from "./api.js";
-import { openDenials, refreshDenials } from "./denials.js";
+/** @import { Explanation, KeyName, Layer, Policy, RecentDenials, Reply, Target } from "./types" */
+import { confirmChange, confirmRemoval, confirmReset } from "./actions.js";
+import { canView, readPolicy, request, StaleGuard } from "./api.js";
+import { describeCause, openDenials, refreshDenials } from "./denials.js";
 import { byId, copyText, html, inputOf, onClick, sentence, update } from "./dom.js";
-import * as format from "./format.js";
-import { clearSearch, searchPolicies } from "./key-search.js";
-import { LAYERS, describeExpiry, describeNote, describeSettings } from "./layers.js";
-import { meter } from "./meter.js";
-import { navigate, pageUrl, privateUrl } from "./router.js";
-import { SHADOW_MODE, accessNotice, errorMessage, keyHeading, placeholder, policyLink, tag } from "./widgets.js";
+import { describeKey, keyTags } from "./explanation.js";
+import { describeOtherKeys } from "./file-advice.js";
+import { fieldText, isInline, isNetwork, keyParameters, listedKey, looksLikeHash, unescapeKey } from "./key-names.js";
+import { clearSearch, retrySearch, searchPolicies } from "./key-search.js";
+import { findLayer, layerList, resetButton } from "./key-settings.js";
+import { currentRoute, navigate, pageUrl, privateUrl } from "./router.js";
+import { accessNotice, errorMessage, keyHeading, placeholder, warning } from "./widgets.js";
+
+/**
+ * The key that is shown, and the latest that the node has said about it.
+ * @typedef {object} Lookup
+ * @property {Target} target
+ * @property {boolean} isTyped Whether its text comes from the user, and may therefore be a secret.
+ * @property {Reply<Explanation>} [reply]
+ * @property {{ explanation: Explanation, readAt: number }} [known] From the latest reply that had one.
+ * @property {Policy} [policy]
+ * @property {RecentDenials} [denials]
+ * @property {boolean} [isInUse] Whether the node has had anything for the key with this very text.
+ */
+
+const INLINE_LIMIT = "The callers of this key send its limits with each check, so the nodes do not know them.";
 
 const form = /** @type {HTMLFormElement} */ (byId("lookup-form"));
 const policyInput = inputOf(form, "policy");
@@ -21,18 +38,17 @@ const settings = byId("key-settings");
 let isAdmin = false;
 /** Whether the user may see the denials and the layers. */
 let showsDetails = false;
-/**
- * The key that is shown: `{ policy, key, key_hash }`. Once they are loaded, it also has its
- * `layers`, top first, and the `policyDetail` with the tiers.
- */
+/** @type {Lookup | null} */
 let current = null;
-const keyGuard = new StaleGuard();
-/** Each load also invalidates this one, so that a slow poll cannot hide the effect of an action. */
+/** Each load invalidates the earlier ones, so that a slow poll cannot hide the effect of an action. */
 const loadGuard = new StaleGuard();
 
 export const lookupPage = { setRole, open, refresh };
 
-/** Enables the lookup for the role `admin`, `viewer` or `client`. */
+/**
+ * Enables the lookup for the role `admin`, `viewer` or `client`.
+ * @param {string} role
+ */
 function setRole(role) {
   isAdmin = role === "admin";
   showsDetails = canView(role);
@@ -45,158 +61,189 @@ function setRole(role) {
   select(null);
 }
 
-async function open({ policy = "", key = "", key_hash = "" }, policies) {
+/**
+ * `typed` is what the user has entered for `key`, if that had escapes.
+ * @param {Record<string, string>} params
+ * @param {{ name: string }[]} policies
+ */
+async function open({ policy = "", key = "", key_hash = "", typed = "" }, policies) {
   if (form.hidden) return;
+  /** @type {KeyName} */
+  const name = key_hash ? { key_hash } : { key };
+  const hasName = Boolean(key_hash || key);
   policyInput.value = policy;
-  keyInput.value = key;
-  hashInput.value = key_hash;
-  keyInput.required = !key_hash;
-  const name = key_hash ? { key_hash } : key && { key };
-  select(policy && name ? { policy, ...name } : null);
-  if (showsDetails && name && !policy) return searchPolicies(name, policies);
+  fillName(name);
+  select(policy && hasName ? { target: { policy, ...name }, isTyped: currentRoute().isPrivate } : null);
+  if (typed) offerLiteralReading(policy, typed);
+  if (showsDetails && hasName && !policy) return searchPolicies(name, policies);
   if (!current) return;
   result.focus({ preventScroll: true });
   await refresh();
 }
 
-/** Removes everything about the previous key. `target` may be `null`. */
-function select(target) {
-  current = target;
-  keyGuard.invalidate();
+/** @param {KeyName} name */
+function fillName({ key = "", key_hash = "" }) {
+  keyInput.value = currentRoute().params.typed && key ? currentRoute().params.typed : fieldText(key);
+  hashInput.value = key_hash;
+  keyInput.required = !key_hash;
+}
+
+/**
+ * `CORP\tom` may be a key with a tab as a list shows it, or a key with a backslash as a log has it.
+ * @param {string} policy
+ * @param {string} typed
+ */
+function offerLiteralReading(policy, typed) {
+  const link = html("a", { href: privateUrl("lookup", { policy, key: typed }) }, "Look up the text with its backslashes instead.");
+  update(byId("key-reading"), "Your text was read as the console writes keys, so each escape stands for one character. ", link);
+}
+
+/**
+ * Removes everything about the previous key.
+ * @param {Lookup | null} lookup
+ */
+function select(lookup) {
+  current = lookup;
   loadGuard.invalidate();
-  update(result, target && [keyHeading(target), html("p", { class: "muted" }, "Loading…")]);
-  update(settings, target && placeholder("Loading…"));
+  // Only the node knows whether the key's text may be shown.
+  update(result, lookup && html("p", { class: "muted" }, "Loading…"));
   clearSearch();
-  openDenials(showsDetails ? target : null);
-  byId("key-details").hidden = !target || !showsDetails;
+  openDenials(lookup && showsDetails ? lookup.target : null);
+  byId("key-details").hidden = true;
   byId("copy-link").hidden = true;
-  update(byId("copy-result"));
-  say(null);
+  for (const id of ["key-settings", "key-reading", "key-message", "copy-result"]) update(byId(id));
 }
 
 async function refresh() {
-  if (current && !current.isRefused) await Promise.all([load(), loadDenialsAndLink()]);
+  if (current && !current.reply?.isRefused) await load(current);
+  await retrySearch();
 }
 
-/** Only the response with the denials tells whether the key is secret, and so what a link may hold. */
-async function loadDenialsAndLink() {
-  const listed = await refreshDenials();
-  if (!listed) return;
-  // The text of a secret key does not stay on the page.
-  if (listed.key_hash && !current.key_hash) location.replace(pageUrl("lookup", listed));
-  else byId("copy-link").hidden = false;
-}
-
-async function load() {
-  const target = current;
+/** @param {Lookup} lookup */
+async function load(lookup) {
+  const { target } = lookup;
   loadGuard.invalidate();
   const isStale = loadGuard.watch();
-  const readableLayers = showsDetails ? Object.keys(LAYERS) : [];
-  const [usage, policy, ...layers] = await Promise.all([
-    request(literalKeyPath("keys", target)),
-    request(policyPath(target.policy)),
-    ...readableLayers.map((layer) => request(literalKeyPath("overrides", target, layer))),
+  const denialsRead = refreshDenials();
+  const [reply, policy, denials] = await Promise.all([
+    isInline(target.policy) ? explainInline(target, denialsRead) : explain(target),
+    isInline(target.policy) ? undefined : readPolicy(target.policy),
+    denialsRead,
   ]);
   if (isStale()) return;
 
-  target.isRefused = usage.isRefused;
-  if (target.isRefused) byId("key-details").hidden = true;
-  const failure = [policy, ...layers].find(({ ok, code }) => !ok && code !== "no-override");
-  if (!failure) {
-    target.policyDetail = policy.body;
-    target.layers = layers.filter(({ ok }) => ok).map(({ body }) => body);
-  }
+  lookup.reply = reply?.response;
+  if (reply?.response.ok) lookup.known = { explanation: reply.response.body, readAt: reply.readAt };
+  lookup.policy = policy?.body ?? lookup.policy;
+  lookup.denials = denials ?? lookup.denials;
+  lookup.isInUse ||= isListed(lookup) || lookup.known?.explanation.usage?.limits.some(({ used }) => used > 0);
+  show(lookup);
+}
 
+/**
+ * @param {Target} target
+ * @param {string} [limit]
+ */
+async function explain(target, limit) {
+  const { path, query } = keyParameters(target);
+  const response = await request("get", "/v1/explanations/{policy}", { path, query: { ...query, limit: limit ? [limit] : undefined } });
+  return { response, readAt: performance.now() };
+}
+
+/**
+ * Explains an inline key under the limit that has denied it last, if one has. That needs its text.
+ * @param {Target} target
+ * @param {Promise<RecentDenials | undefined>} denialsRead
+ */
+async function explainInline(target, denialsRead) {
+  const limit = (await denialsRead)?.denials.find(({ cause }) => cause.limit)?.cause.limit;
+  return limit && target.key ? explain(target, limit) : undefined;
+}
+
+/**
+ * Whether the node shows the key in its lists.
+ * @param {Lookup} lookup
+ */
+function isListed({ known, denials }) {
+  const lists = [known?.explanation.settings?.overrides, denials?.denials, denials?.shadow_denials];
+  return lists.some((list) => list?.length);
+}
+
+/**
+ * The key as the node names it, once it has.
+ * @param {Lookup} lookup
+ */
+const shownKey = ({ known, denials }) => known?.explanation.key ?? denials?.key;
+
+/** @param {Lookup} lookup */
+function show(lookup) {
+  const { target, reply, known, policy } = lookup;
+  const key = shownKey(lookup);
+  const meant = known?.explanation.looks_like;
+  const isKey = !meant || Boolean(lookup.isInUse);
+  const present = isKey ? reply?.body : undefined;
   update(
     result,
-    keyHeading(target, usage.ok && [tierTag(usage.body, target), verdict(usage.body)]),
-    usage.ok ? describeUsage(usage.body, target) : errorMessage(usage.message),
-    usage.ok && failure && errorMessage(failure.message),
-    usage.ok && !showsDetails && html("p", { class: "muted" }, "You need a viewer or admin token to see this key's denials and overrides."),
+    key && keyHeading({ policy: target.policy, key }, present && keyTags(present, policy)),
+    known && meant && describeOtherKeys(meant, known.explanation),
+    meant && isKey && html("p", {}, html("b", {}, "This very text is also in use as a key. The rest of the page is about that one key.")),
+    isInline(target.policy) && html("p", { class: "muted" }, INLINE_LIMIT, present && " This is the one that has denied it last."),
+    present && describeKey(present, policy),
+    reply && !reply.ok && errorMessage(reply.message),
+    present && !showsDetails && html("p", { class: "muted" }, "You need a viewer or admin token to see this key's denials and overrides."),
   );
+
+  const isInvalid = reply?.status === 400 || reply?.status === 404;
+  byId("key-details").hidden = !showsDetails || !isKey || isInvalid;
+  byId("copy-link").hidden = !showsDetails || !linkTarget(lookup);
+  if (showsDetails) update(settings, describeSettings(lookup));
+
+  // The text of a secret key does not stay on the page. Requests keep using it, because a hash
+  // does not tell which prefix of the policy file applies.
+  if (key && looksLikeHash(key) && keyInput.value === fieldText(target.key ?? "") && showsDetails && isKey) {
+    fillName({ key_hash: key });
+    history.replaceState(null, "", pageUrl("lookup", { policy: target.policy, key_hash: key }));
+  }
+}
+
+/** @param {Lookup} lookup */
+function describeSettings({ target, reply, known }) {
+  const reset = isAdmin && known && resetButton(known.explanation.usage);
+  if (isInline(target.policy)) return [html("p", { class: "muted" }, "A key of an inline limit has no overrides."), reset];
+  if (!known?.explanation.settings) return [placeholder("The key's overrides could not be read.")];
   // The buttons stay through an outage, because one of them may have the focus.
-  if (showsDetails) update(settings, target.layers ? [layerList(target), isAdmin && resetButton()] : placeholder(failure.message));
+  const outage = !reply?.ok && warning("This may be out of date, because the key cannot be read now.");
+  return [outage, layerList(target.policy, known.explanation.settings, isAdmin), reset];
 }
 
-const say = (message) => update(byId("key-message"), message);
-
-const findLayer = ({ layers }, layer) => layers?.find((override) => override.layer === layer);
-
-function tierTag({ tier }, { policyDetail, layers }) {
-  if (tier) return tag(`tier ${tier}`);
-  // Custom limits hide a tier that is set below them, so "no tier" could be untrue.
-  const source = layers?.find((override) => override.layer !== "block" && (override.limits || override.tier));
-  if (source?.limits) return tag("custom limits");
-  return policyDetail?.tiers.length > 0 && tag("no tier");
+/**
+ * How a link may name the key. A policy that does not hide a typed text proves nothing, because the
+ * text may be the secret key of another. So a link has it only if the node lists it anyway.
+ * @param {Lookup} lookup
+ * @returns {Target | undefined}
+ */
+function linkTarget(lookup) {
+  const { policy } = lookup.target;
+  const key = shownKey(lookup);
+  if (!key) return undefined;
+  const isAddress = isNetwork(key) || /^(\d+\.){3}\d+(\/\d+)?$/.test(key);
+  if (!lookup.isTyped || isAddress || isListed(lookup)) return listedKey({ policy, key });
+  const explanation = lookup.known?.explanation;
+  return explanation && !explanation.looks_like ? { policy, key_hash: explanation.key_hash } : undefined;
 }
 
-function verdict({ limits, block }) {
-  const verdictTag = (tone, text) => html("span", { id: "verdict", class: `tag ${tone}` }, text);
-  if (block) return verdictTag("bad", "blocked");
-  if (limits.length === 0) return verdictTag("good", "unlimited");
-  return limits.some((limit) => limit.remaining === 0) && verdictTag("warn", "limit reached");
-}
-
-function describeUsage({ limits, block }, target) {
-  if (!block && limits.length === 0) return html("p", {}, "All checks for this key are allowed.");
-  return [
-    block && html("p", {}, `All checks for this key are denied. The block ${describeExpiry(block)}.`),
-    block && describeNote(findLayer(target, "block")),
-    target.policyDetail?.shadow ? html("p", { class: "muted" }, SHADOW_MODE) : describeSpentQuota(limits),
-    limits.some(({ used, limit }) => used > limit) &&
-      html("p", { class: "muted" }, "This key has used more than its limit. That can happen if the limit was lowered, or if a cost was charged after the work was done."),
-    limits.length > 0 && html("div", { class: "meters" }, limits.map(meter)),
-  ];
-}
-
-function describeSpentQuota(limits) {
-  const spent = limits.filter(({ remaining, resets_at_ms }) => remaining === 0 && resets_at_ms);
-  if (spent.length === 0) return null;
-  const resetsAt = Math.max(...spent.map(({ resets_at_ms }) => resets_at_ms));
-  return html("p", {}, `This key has used up its quota, and is denied until ${format.minute(resetsAt)}.`);
-}
-
-/** All layers from the top down, including those that are not set, and the policy file below them. */
-function layerList(target) {
-  const source = target.layers.find(({ limits, tier }) => limits || tier)?.layer ?? "file";
-  const item = (id, name, description, buttons) =>
-    html(
-      "li",
-      { "data-id": id, class: id === source && "source" },
-      html("div", {}, html("b", {}, name), " ", id === source && tag("Active", "good")),
-      description,
-      isAdmin && html("div", { class: "actions" }, buttons),
-    );
-  const items = Object.entries(LAYERS).map(([layer, name]) => {
-    const override = findLayer(target, layer);
-    return item(layer, name, describeLayer(override), layerButtons(layer, override));
-  });
-  const file = item("file", "Policy file", html("div", {}, policyLink(target.policy)));
-  return html("ol", { id: "layers", "data-id": "layers", "aria-label": "Overrides and blocks, highest priority first" }, items, file);
-}
-
-function describeLayer(override) {
-  if (!override) return html("div", { class: "muted" }, "not set");
-  const expiry = html("div", { class: "caption" }, describeExpiry(override));
-  return html("div", {}, describeSettings(override), expiry);
-}
-
-function layerButtons(layer, override) {
-  const button = (action, verb) => {
-    const label = `${verb} the ${LAYERS[layer].toLowerCase()}`;
-    return html("button", { type: "button", "aria-label": label, "data-action": action, "data-layer": layer }, `${verb}…`);
-  };
-  return override ? [button("set", "Change"), button("remove", "Remove")] : [button("set", "Set")];
-}
-
-function resetButton() {
-  return html("div", { "data-id": "reset" }, html("button", { type: "button", "data-action": "reset" }, "Reset usage…"));
-}
-
-function chooseAction({ action, layer }) {
-  if (action === "reset") return RESET;
-  const override = findLayer(current, layer);
-  return action === "remove" ? removeLayer(override) : setLayer(layer, override, current.policyDetail);
+/**
+ * Reloads the key after an action, and says what the action has done.
+ * @param {Lookup} lookup
+ * @param {string} message
+ * @param {boolean} wasMeantToFree
+ */
+async function reportChange(lookup, message, wasMeantToFree) {
+  if (current === lookup) await load(lookup);
+  if (current !== lookup) return;
+  const next = lookup.reply?.body?.next_check;
+  const obstacle = message && wasMeantToFree && next?.allowed === false && next.cause;
+  update(byId("key-message"), sentence(message), obstacle ? ` The key is still denied. ${describeCause(obstacle)}.` : null);
 }
 
 // A key is named either by its text or by its hash.
@@ -208,31 +255,42 @@ form.addEventListener("input", ({ target }) => {
 
 form.addEventListener("submit", (event) => {
   event.preventDefault();
-  const policy = policyInput.value.trim();
   // A key may begin or end with a space.
-  const key = keyInput.value;
-  if (looksLikeHash(key.trim())) {
+  const text = keyInput.value;
+  if (looksLikeHash(text.trim())) {
     select(null);
     update(result, errorMessage("This looks like the hash of a key. Enter it in the field “Or its hash”."));
     return;
   }
-  navigate(privateUrl("lookup", { policy, key, key_hash: hashInput.value.trim() }));
+  const key = unescapeKey(text);
+  const params = { policy: policyInput.value.trim(), key, key_hash: hashInput.value.trim(), typed: key === text ? "" : text };
+  navigate(privateUrl("lookup", params));
 });
 
 byId("copy-link").addEventListener("click", async () => {
-  const { policy, key, key_hash } = current;
-  const link = new URL(pageUrl("lookup", { policy, key, key_hash }), location.href).href;
+  const target = current && linkTarget(current);
+  if (!target) return;
+  const link = new URL(pageUrl("lookup", target), location.href).href;
   const isCopied = await copyText(link);
   if (!isCopied) history.replaceState(null, "", link);
-  update(byId("copy-result"), isCopied ? "Link copied." : "Copy the link from the address bar.");
+  const done = isCopied ? "Link copied." : "Copy the link from the address bar.";
+  update(byId("copy-result"), target.key_hash ? `${done} It names the key by its hash.` : done);
 });
 
-onClick(settings, (dataset) => {
-  if (!dataset.action) return;
-  const isStale = keyGuard.watch();
-  say(null);
-  confirmAction(current, chooseAction(dataset), async (message) => {
-    if (!isStale()) await load();
-    if (!isStale()) say(sentence(message));
-  });
+onClick(settings, ({ action, layer }) => {
+  const lookup = current;
+  if (!action || !lookup?.known) return;
+  const { explanation, readAt } = lookup.known;
+  const wasMeantToFree = action === "reset" || (action === "remove" && layer === "block");
+  const subject = {
+    target: lookup.target,
+    shownKey: explanation.key,
+    /** @param {string} message */
+    onChange: (message) => reportChange(lookup, message, wasMeantToFree),
+  };
+  const seen = findLayer(explanation.settings, layer ?? "");
+  update(byId("key-message"));
+  if (action === "reset") confirmReset(subject);
+  else if (action === "remove" && seen) confirmRemoval(subject, seen.layer, seen);
+  else confirmChange(subject, /** @type {Layer} */ (layer), seen, lookup.policy?.tiers ?? [], readAt);
 });

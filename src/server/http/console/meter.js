@@ -1,17 +1,23 @@
+// @ts-check
 // Shows how much of one limit a key has used.
 
+/** @import { LimitUsage } from "./types" */
 import { bar, html } from "./dom.js";
 import * as format from "./format.js";
 
 /** From this share on, a key is near its limit. */
 export const NEAR_SHARE = 0.8;
 
+/** @param {number} share */
 export function toneOf(share) {
   if (share >= 1) return "bad";
   return share >= NEAR_SHARE ? "warn" : "";
 }
 
-/** A smaller form of `meter`, for a row of a table. */
+/**
+ * A smaller form of `meter`, for a row of a table.
+ * @param {LimitUsage} usage
+ */
 export function compactMeter(usage) {
   const { limit, used } = usage;
   if (limit === 0) return html("div", {}, "blocked");
@@ -25,6 +31,7 @@ export function compactMeter(usage) {
   );
 }
 
+/** @param {LimitUsage} usage */
 export function meter(usage) {
   const { limit, used, remaining, resets_at_ms } = usage;
   const [type, size, reset] = describeLimit(usage);
@@ -46,7 +53,10 @@ export function meter(usage) {
   );
 }
 
-/** Returns the limit's type, its size, and when all of it is available again. */
+/**
+ * Returns the limit's type, its size, and when all of it is available again.
+ * @param {LimitUsage} usage
+ */
 function describeLimit({ type, definition, limit, window_ms, reset_after_ms }) {
   const permits = format.count(limit);
   const window = format.duration(window_ms);
@@ -63,7 +73,10 @@ function describeLimit({ type, definition, limit, window_ms, reset_after_ms }) {
   }
 }
 
-/** Returns "month" for "1000/calendar-month". */
+/**
+ * Returns "month" for "1000/calendar-month".
+ * @param {string} definition
+ */
 function calendarPeriod(definition) {
   return definition.split("/calendar-")[1];
 }

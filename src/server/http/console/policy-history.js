@@ -3,6 +3,7 @@
 import { canView, request, StaleGuard } from "./api.js";
 import { byId, html, update } from "./dom.js";
 import * as format from "./format.js";
+import { escapeKey } from "./key-names.js";
 import { compareSettings, parseSettings } from "./policy-file.js";
 import { accessNotice, errorMessage, placeholder, tag } from "./widgets.js";
 
@@ -36,8 +37,7 @@ export async function refreshHistory() {
   const { versions, failure } = await readVersions();
   if (isStale()) return;
   if (failure) {
-    // Asking again would not help, and the node logs every refused token.
-    current.isRefused = failure.status === 401 || failure.status === 403;
+    current.isRefused = failure.isRefused;
     current.etag = null;
     update(byId("policy-settings"), placeholder("The policy file could not be read."));
     update(byId("policy-history"), html("div", { class: "placeholder" }, errorMessage(failure.message)));
@@ -52,17 +52,16 @@ export async function refreshHistory() {
 
 /** Returns the `versions` with their `settings`, newest first, or a response as the `failure`. */
 async function readVersions() {
-  const list = await request("v1/policies/history");
+  const list = await request("get", "/v1/policies/history");
   if (!list.ok) return { failure: list };
-  const { versions } = list.body;
+  const versions = list.body.versions.map((version) => ({ ...version, settings: cache.get(version.etag) }));
   for (const version of versions) {
-    version.settings = cache.get(version.etag);
     if (cache.has(version.etag)) continue;
-    const file = await request(`v1/policies/history/${version.version}?canonical=1`, { parse: parseSettings });
+    const file = await request("get", "/v1/policies/history/{version}", { path: { version: String(version.version) }, query: { canonical: 1 } });
     // The text of an old version can be lost, and then it has no `settings`.
     const isLost = file.status === 404 && version !== versions[0];
     if (!file.ok && !isLost) return { failure: file };
-    version.settings = file.body;
+    if (file.ok) version.settings = parseSettings(file.body);
   }
   return { versions };
 }
@@ -114,7 +113,7 @@ function describeChanges(policy, before, after) {
 function lines(settings) {
   const line = ({ name, value, change }) => {
     const element = { removed: "del", added: "ins" }[change] ?? "div";
-    return html(element, {}, `${format.escapeKey(name)} = ${format.escapeKey(String(value))}`);
+    return html(element, {}, `${escapeKey(name)} = ${escapeKey(String(value))}`);
   };
   const omitted = settings.length - MAX_LINES;
   return html(

@@ -1,6 +1,6 @@
 // The page of one policy: its limits, its traffic, the keys that it denies, and its history.
 
-import { policyPath, request, StaleGuard } from "./api.js";
+import { readPolicy, StaleGuard } from "./api.js";
 import { openDeniedKeys, refreshDeniedKeys } from "./denied-keys.js";
 import { byId, html, inputOf, sentence, update } from "./dom.js";
 import { openHistory, refreshHistory, setHistoryRole } from "./policy-history.js";
@@ -50,7 +50,7 @@ export const policyPage = {
 
 async function refreshTraffic(policy) {
   const isStale = guard.watch();
-  const response = await request(policyPath(policy));
+  const response = await readPolicy(policy);
   if (isStale()) return;
   figure.hidden = !response.ok;
   if (!response.ok) return update(byId("policy-summary"), errorMessage(response.message));

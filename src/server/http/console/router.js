@@ -6,15 +6,18 @@
 /** The parameters of the private URLs, by their ids. A reload forgets them. */
 const privateParams = new Map();
 
-/** Returns `{ page, params }`. */
+/**
+ * `isPrivate` is set if the parameters are not in the URL.
+ * @returns {{ page: string, params: Record<string, string>, isPrivate: boolean }}
+ */
 export function currentRoute() {
   const [page, ...query] = location.hash.slice(1).split("?");
   const params = Object.fromEntries(new URLSearchParams(query.join("?")));
-  return { page, params: privateParams.get(params.id) ?? params };
+  return { page, params: privateParams.get(params.id) ?? params, isPrivate: privateParams.has(params.id) };
 }
 
 /** Appends the parameters that are not empty. */
-export function withQuery(path, params) {
+function withQuery(path, params) {
   const present = Object.entries(params).filter(([, value]) => value);
   return present.length > 0 ? `${path}?${new URLSearchParams(present)}` : path;
 }
@@ -33,20 +36,24 @@ export function privateUrl(page, params) {
   return pageUrl(page, { id });
 }
 
-export const forgetPrivateUrls = () => privateParams.clear();
-
 /** Opens a page before it returns, or reloads it if it is open. */
 export function navigate(url) {
   if (url !== location.hash) history.pushState(null, "", url);
   dispatchEvent(new HashChangeEvent("hashchange"));
 }
 
-/** Makes a form open `page`, with its fields as the parameters. */
+/**
+ * Makes a form open `page`, with its fields as the parameters. They are private unless the policy is
+ * a known one, because a key may have been pasted in its place.
+ */
 export function navigateOnSubmit(form, page) {
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     const fields = [...new FormData(form)].map(([name, value]) => [name, String(value).trim()]);
-    navigate(pageUrl(page, Object.fromEntries(fields)));
+    const params = Object.fromEntries(fields);
+    const known = [...document.querySelectorAll("#policy-names option")].map((option) => option.getAttribute("value"));
+    const toUrl = ["", ...known].includes(params.policy) ? pageUrl : privateUrl;
+    navigate(toUrl(page, params));
   });
   form.addEventListener("change", ({ target }) => {
     if (target instanceof HTMLSelectElement) form.requestSubmit();

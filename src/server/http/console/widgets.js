@@ -1,8 +1,7 @@
 // Elements that several pages use.
 
-import { listedKey } from "./api.js";
 import { html, sentence } from "./dom.js";
-import { escapeKey } from "./format.js";
+import { escapeKey, listedKey } from "./key-names.js";
 import { pageUrl } from "./router.js";
 
 /** Stands for all inline policies, which have traffic but no settings or listed keys. */
@@ -26,6 +25,12 @@ export function describeLimits({ limits, shadow_limits }) {
 /** Stands in for content that is absent, and says why. */
 export function placeholder(text, button) {
   return html("div", { class: "placeholder" }, html("p", {}, sentence(text)), button);
+}
+
+/** A box that says what a page lacks. It is left out if all `texts` are false. */
+export function warning(...texts) {
+  const paragraphs = texts.filter(Boolean).map((text) => html("p", {}, sentence(text)));
+  return paragraphs.length > 0 && html("div", { "data-id": "warnings", class: "notice warn" }, html("div", {}, paragraphs));
 }
 
 export const errorMessage = (text) => html("p", { class: "error", role: "alert" }, sentence(text));
@@ -52,11 +57,12 @@ export function keyLink({ policy, key }) {
 
 export const policyLink = (policy) => html("a", { href: pageUrl("policy", { policy }) }, policy);
 
+/** @param {{ policy: string, key?: string, key_hash?: string }} target */
 export function keyHeading({ policy, key, key_hash }, tags) {
   return html(
     "header",
     {},
-    html("h3", {}, html("span", { class: "key" }, escapeKey(key_hash || key))),
+    html("h3", {}, html("span", { class: "key" }, escapeKey(key ?? key_hash))),
     html("span", { class: "caption" }, `policy ${policy}`),
     tags,
   );
