@@ -67,15 +67,16 @@ export class Chart {
   }
 
   #selected() {
-    if (this.#cursor === null) return this.#points.at(-1);
-    const distance = (point) => Math.abs(point.time - this.#cursor);
+    const cursor = this.#cursor;
+    if (cursor === null) return this.#points.at(-1);
+    const distance = (point) => Math.abs(point.time - cursor);
     return this.#points.toSorted((a, b) => distance(a) - distance(b))[0];
   }
 
   #timeScale() {
     const end = this.#points.at(-1)?.time ?? Date.now();
     const covered = end - (this.#points[0]?.time ?? end);
-    const span = SPANS.find((span) => covered <= span) ?? SPANS.at(-1);
+    const span = SPANS.find((span) => covered <= span) ?? Math.max(...SPANS);
     const right = Math.max(this.#plot.clientWidth - MARGIN.right, MARGIN.left + 1);
     const pixelsPerMs = (right - MARGIN.left) / span;
     const x = (time) => Math.max(right - (end - time) * pixelsPerMs, MARGIN.left);
@@ -90,7 +91,7 @@ export class Chart {
     const max = Math.max(0, ...values);
     const ticks = valueTicks(max);
     const bottom = HEIGHT - MARGIN.bottom;
-    const y = (value) => bottom - (value / ticks.at(-1)) * (bottom - MARGIN.top);
+    const y = (value) => bottom - (value / Math.max(...ticks)) * (bottom - MARGIN.top);
     const selected = this.#selected();
     // A line that is zero throughout would only paint the axis in an alarming colour.
     const drawn = series.filter(({ field }) => this.#points.some((point) => point[field] > 0));
@@ -123,7 +124,7 @@ export class Chart {
 function valueTicks(max) {
   if (max === 0) return [0, 1, 2];
   const magnitude = 10 ** Math.floor(Math.log10(max / 4));
-  const step = [1, 2, 5, 10].map((factor) => factor * magnitude).find((step) => step >= max / 4);
+  const step = [1, 2, 5].map((factor) => factor * magnitude).find((step) => step >= max / 4) ?? 10 * magnitude;
   return Array.from({ length: Math.ceil(max / step) + 1 }, (_, index) => index * step);
 }
 
@@ -142,10 +143,11 @@ function timeAxis({ end, span, right, pixelsPerMs, x }, bottom) {
 
 /** The line has gaps where a value is `null`. */
 function line(points, { field, className, isFilled }, x, y) {
+  /** @type {string[][][]} */
   const runs = [[]];
   for (const point of points) {
     if (point[field] === null) runs.push([]);
-    else runs.at(-1).push([x(point.time).toFixed(1), y(point[field]).toFixed(1)]);
+    else runs.at(-1)?.push([x(point.time).toFixed(1), y(point[field]).toFixed(1)]);
   }
   const paths = runs.filter((run) => run.length > 0);
   // `h0` makes a run of one point visible as a dot.

@@ -82,6 +82,7 @@ async function refreshPage() {
   if (policies) await PAGES[currentPageName()].refresh?.();
 }
 
+/** @param {{ state: string, summary: string, action?: string | null, warnings?: string[] }} health */
 function showBanner({ state, summary, action, warnings = [] }) {
   const { label, tone, icon } = STATES[state];
   const namesState = summary.toLowerCase().includes(label.toLowerCase());

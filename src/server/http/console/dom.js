@@ -1,8 +1,7 @@
 // Builds and updates the document. Strings only ever become text nodes or attribute values, so a
 // key cannot inject markup.
 
-/** @type {(id: string) => HTMLElement} */
-export const byId = (id) => document.getElementById(id);
+export const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
 
 /** @returns {HTMLInputElement} */
 export const inputOf = (form, name) => form.elements[name];

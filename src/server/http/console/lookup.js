@@ -200,7 +200,7 @@ function show(lookup) {
 
   // The text of a secret key does not stay on the page. Requests keep using it, because a hash
   // does not tell which prefix of the policy file applies.
-  if (key && looksLikeHash(key) && keyInput.value === fieldText(target.key ?? "") && showsDetails && isKey) {
+  if (key && looksLikeHash(key) && unescapeKey(keyInput.value) === target.key && showsDetails && isKey) {
     fillName({ key_hash: key });
     history.replaceState(null, "", pageUrl("lookup", { policy: target.policy, key_hash: key }));
   }

@@ -57,12 +57,15 @@ export function keyLink({ policy, key }) {
 
 export const policyLink = (policy) => html("a", { href: pageUrl("policy", { policy }) }, policy);
 
-/** @param {{ policy: string, key?: string, key_hash?: string }} target */
-export function keyHeading({ policy, key, key_hash }, tags) {
+/**
+ * @param {{ policy: string, key: string }} name
+ * @param {unknown[]} [tags]
+ */
+export function keyHeading({ policy, key }, tags) {
   return html(
     "header",
     {},
-    html("h3", {}, html("span", { class: "key" }, escapeKey(key ?? key_hash))),
+    html("h3", {}, html("span", { class: "key" }, escapeKey(key))),
     html("span", { class: "caption" }, `policy ${policy}`),
     tags,
   );
