@@ -33,6 +33,9 @@ import { describeLimits, keyHeading, warning } from "./widgets.js";
  * }} Change
  */
 
+/** A change waits for a sync, which can take longer than the node allows a check. */
+const PATIENCE = { timeout_ms: 5000 };
+
 /** The value of the duration that keeps an override's end. */
 const UNCHANGED = "unchanged";
 
@@ -51,7 +54,8 @@ export function confirmReset(subject) {
     button: "Reset",
     isDestructive: true,
     async submit() {
-      const response = await request("delete", "/v1/keys/{policy}", keyParameters(subject.target));
+      const { path, query } = keyParameters(subject.target);
+      const response = await request("delete", "/v1/keys/{policy}", { path, query: { ...query, ...PATIENCE } });
       if (!response.ok) return reportFailure(subject, response);
       await subject.onChange("The key's usage was reset.");
       return null;
@@ -230,13 +234,13 @@ async function write(target, layer, seen, body) {
   const headers = seen ? { "If-Match": seen.etag ?? '"unknown"' } : { "If-None-Match": "*" };
   const { path, query } = keyParameters(target);
   if (!body) {
-    const response = await request("delete", "/v1/overrides/{policy}", { path, query: { ...query, layer }, headers });
+    const response = await request("delete", "/v1/overrides/{policy}", { path, query: { ...query, layer, ...PATIENCE }, headers });
     return response.ok ? { ...response, body: `The ${nameOf(layer)} was removed.` } : response;
   }
 
   // A page offers changes for a text like a range only if that very text is in use as a key.
-  const name = { key: target.key, key_hash: target.key_hash };
-  const response = await request("put", "/v1/overrides/{policy}", { path, query: name, headers, body: { ...body, literal: true } });
+  const putQuery = { key: target.key, key_hash: target.key_hash, ...PATIENCE };
+  const response = await request("put", "/v1/overrides/{policy}", { path, query: putQuery, headers, body: { ...body, literal: true } });
   if (!response.ok) return response;
   const done = layer === "block" ? "The key was blocked." : "The override was set.";
   const hiding = response.body.hidden_by.map((upper) => `The key also has a ${nameOf(upper.layer)}, which takes priority and ${describeExpiry(upper)}.`);

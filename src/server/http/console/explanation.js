@@ -28,8 +28,9 @@ export function keyTags({ usage, settings, next_check }, policy) {
  * @param {KeySettings | null} settings
  * @param {Policy | undefined} policy
  */
-function tierTag({ tier }, settings, policy) {
+function tierTag({ tier, limits }, settings, policy) {
   if (tier) return tag(`tier ${tier}`);
+  if (limits.length === 0) return false;
   // Custom limits hide a tier that is set below them, so "no tier" could be untrue.
   if (settings && settings.limits_from !== "policy") return tag("custom limits");
   return Boolean(settings && policy?.tiers.length) && tag("no tier");

@@ -10,7 +10,7 @@ const HOW_TO_APPLY =
   "If the nodes follow your `limits.toml`, as with `tools/dev`, save it there. Otherwise run `ratelimitctl policy show > limits.toml`, edit that file, and run `ratelimitctl policy apply limits.toml`.";
 
 /** @param {FileOverride} entry */
-const isBlock = ({ limits }) => limits.includes("blocked");
+export const isBlock = ({ limits }) => limits.includes("blocked");
 
 /** @param {string} text */
 const paragraph = (text) => html("p", {}, text);
@@ -51,7 +51,7 @@ export function describeOtherKeys({ block_with, address }, { policy, settings })
  * @param {FileOverride | null | undefined} existing The entry that matches them now.
  */
 function describeEdit(block, existing) {
-  if (!existing) return [paragraph("To block them, add this line to the policy file:"), lines(block)];
+  if (!existing) return [paragraph("To block them, add this line to its table in the policy file. Add the header only if the file has no such table yet."), lines(block)];
   if (isBlock(existing)) {
     return [paragraph(`The policy file blocks ${escapeKey(existing.keys)}. To unblock those keys, remove this line:`), lines(existing)];
   }

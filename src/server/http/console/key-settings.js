@@ -3,6 +3,7 @@
 
 /** @import { KeySettings, Layer, Override, Usage } from "./types" */
 import { html } from "./dom.js";
+import { isBlock } from "./file-advice.js";
 import { escapeKey } from "./key-names.js";
 import { LAYERS, describeExpiry, describeSettings } from "./layers.js";
 import { policyLink, tag } from "./widgets.js";
@@ -21,6 +22,8 @@ export const findLayer = (settings, layer) => settings?.overrides.find((override
  */
 export function layerList(policy, settings, isAdmin) {
   const active = findLayer(settings, "block") ? "block" : settings.limits_from;
+  const entry = settings.file_override;
+  const isBlockedByFile = active === "file_override" && entry && isBlock(entry);
   /** @type {(id: string, name: string, description: HTMLElement, buttons: HTMLElement[]) => HTMLElement} */
   const item = (id, name, description, buttons) =>
     html(
@@ -32,10 +35,10 @@ export function layerList(policy, settings, isAdmin) {
     );
   const layers = /** @type {Layer[]} */ (Object.keys(LAYERS)).map((layer) => {
     const override = findLayer(settings, layer);
-    const description = describeLayer(override, settings.missing_tiers.includes(layer));
+    const absence = layer === "block" && isBlockedByFile ? "none by an admin, but the policy file blocks the key" : "not set";
+    const description = override ? describeLayer(override, settings.missing_tiers.includes(layer)) : html("div", { class: "muted" }, absence);
     return item(layer, LAYERS[layer], description, layerButtons(layer, override));
   });
-  const entry = settings.file_override;
   const file = entry
     ? item("file_override", "Policy file", html("div", {}, policyLink(policy), `: ${entry.limits.join(", ")} for ${escapeKey(entry.keys)}`), [])
     : item("policy", "Policy file", html("div", {}, policyLink(policy)), []);
@@ -43,11 +46,10 @@ export function layerList(policy, settings, isAdmin) {
 }
 
 /**
- * @param {Override | undefined} override
+ * @param {Override} override
  * @param {boolean} isTierMissing
  */
 function describeLayer(override, isTierMissing) {
-  if (!override) return html("div", { class: "muted" }, "not set");
   return html(
     "div",
     {},

@@ -187,7 +187,7 @@ function show(lookup) {
     key && keyHeading({ policy: target.policy, key }, present && keyTags(present, policy)),
     known && meant && describeOtherKeys(meant, known.explanation),
     meant && isKey && html("p", {}, html("b", {}, "This very text is also in use as a key. The rest of the page is about that one key.")),
-    isInline(target.policy) && html("p", { class: "muted" }, INLINE_LIMIT, present && " This is the one that has denied it last."),
+    isInline(target.policy) && html("p", { class: "muted" }, INLINE_LIMIT, present && " This page uses the limit that has denied it last."),
     present && describeKey(present, policy),
     reply && !reply.ok && errorMessage(reply.message),
     present && !showsDetails && html("p", { class: "muted" }, "You need a viewer or admin token to see this key's denials and overrides."),
