@@ -419,7 +419,7 @@ impl ProposerRound {
         }
         self.advance(cx);
 
-        if from == self.previous_owner {
+        if from == self.previous_owner && self.phase == RoundPhase::Running {
             // If the owner's promise is not enough, send `Prepare` to the other replicas now.
             for promise in promises {
                 if let Some(proposal) = self.proposals.get_mut(&promise.slot) {
