@@ -829,10 +829,10 @@ impl RetryLoop {
             .copied()
             .collect();
         let durable = limiter.wait_durable(&barriers, None);
-        tokio::time::timeout(job.remaining(), durable).await.ok();
+        let has_time = tokio::time::timeout(job.remaining(), durable).await.is_ok();
 
         let release = |pending| match R::release(pending, limiter) {
-            Err(WireError::ResponseLost) => Outcome::InDoubt,
+            Err(WireError::ResponseLost) if has_time => Outcome::InDoubt,
             Err(error) if lacks_room(&error) => Outcome::Overloaded,
             result => Outcome::Final(result),
         };
