@@ -316,12 +316,12 @@ async fn an_old_owner_never_ignores_the_condition_of_a_change() {
     let token_file = cluster.policies().with_file_name("admin.token");
     fs::write(&token_file, TOKEN).unwrap();
     let settings_file = cluster.policies().with_file_name("node.toml");
-    let settings = format!(
-        "{}\n[http]\nlisten = '127.0.0.1:0'\ntimeout = '30s'\ntoken_file = '{}'\n",
-        fs::read_to_string(&settings_file).unwrap(),
+    let http_table = format!(
+        "[http]\ntimeout = '30s'\ntoken_file = '{}'",
         token_file.display()
     );
-    fs::write(settings_file, settings).unwrap();
+    let settings = fs::read_to_string(&settings_file).unwrap();
+    fs::write(settings_file, settings.replace("[http]", &http_table)).unwrap();
     cluster.use_binaries(&previous_release());
     for node in 0..3 {
         cluster.spawn(node);
