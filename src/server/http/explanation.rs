@@ -8,9 +8,11 @@
 use ratelimit_config::{file_override_line, file_override_table};
 use ratelimit_core::api::usage_report;
 use ratelimit_core::policy::{
-    DenialCause, FileOverride, FileOverrideKeys, Limits, OtherKeys, OverrideEntry, OverrideLayer,
+    Algorithm, DenialCause, FileOverride, FileOverrideKeys, Limits, OtherKeys, OverrideEntry,
+    OverrideLayer,
 };
 use ratelimit_core::protocol::client::WireDecision;
+use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::explanation::KeyExplanation;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -48,6 +50,9 @@ pub struct NextCheckBody {
     /// The time until it would be allowed, assuming no other traffic. It is 0 if it is allowed now,
     /// and `null` if the key has a block that does not expire.
     pub allowed_in_ms: Option<u64>,
+    /// Whether that time only says when to ask again, because the key waits for its reservations, or
+    /// its temporary limits end by then.
+    pub is_hint: bool,
     /// Why it would be denied. If it is allowed, this is what only shadow mode keeps from denying it.
     #[schemars(with = "Option<CauseSchema>")]
     pub cause: Option<DenialCause>,
@@ -75,6 +80,8 @@ pub enum LimitSource {
     Permanent,
     FileOverride,
     Policy,
+    // The key is named by its hash, and the policy file has entries for prefixes.
+    Unknown,
 }
 
 /// A stored override, and what a conditional request needs to change it.
@@ -132,10 +139,13 @@ impl ExplanationBody {
             body.line.take_if(|_| is_secret);
             body
         };
+        let needs_text = matches!(next_check, Err(WireError::InvalidArgument { .. }));
+        let next_check = next_check.map(|it| NextCheckBody::new(&it, &overrides, limits_from));
         let limits_from = match (limits_from, &file_override) {
             (Some(OverrideLayer::Temporary), _) => LimitSource::Temporary,
             (Some(_), _) => LimitSource::Permanent,
             (None, Some(_)) => LimitSource::FileOverride,
+            (None, None) if needs_text => LimitSource::Unknown,
             (None, None) => LimitSource::Policy,
         };
         let settings = SettingsBody {
@@ -147,8 +157,8 @@ impl ExplanationBody {
         Self {
             policy: policy.to_owned(),
             looks_like: looks_like.map(|other| OtherKeysBody::new(policy, &key, other)),
-            next_check: next_check.as_ref().ok().map(NextCheckBody::new),
-            unknown_because: next_check.err().map(|error| error.to_string()),
+            unknown_because: next_check.as_ref().err().map(ToString::to_string),
+            next_check: next_check.ok(),
             usage: usage.map(|usage| usage_report(usage).into()),
             settings: Some(settings),
             key,
@@ -158,12 +168,37 @@ impl ExplanationBody {
 }
 
 impl NextCheckBody {
-    fn new(decision: &WireDecision) -> Self {
-        let is_endless = decision.permanent_block && !decision.allowed;
+    fn new(
+        decision: &WireDecision,
+        overrides: &[OverrideEntry],
+        limits_from: Option<OverrideLayer>,
+    ) -> Self {
+        let expiry_ms = |layer| {
+            let mut values = overrides.iter().map(|entry| &entry.value);
+            values.find(|value| value.layer() == layer)?.expires_in_ms
+        };
+        let cause = decision.cause();
+        let has_endless_block = decision.permanent_block && !decision.allowed;
+        let wait_ms = (!has_endless_block).then_some(decision.retry_after_ms);
+
+        // The wait was computed under the present limits, so it says nothing beyond their end.
+        let limits_end_ms = limits_from.and_then(expiry_ms);
+        let is_outlasted = limits_end_ms
+            .zip(wait_ms)
+            .is_some_and(|(end, wait)| end <= wait);
+        let waits_for_work = match cause {
+            Some(DenialCause::Limit(limit)) => limit.algorithm() == Algorithm::Concurrency,
+            other => other.is_some_and(DenialCause::is_reserved),
+        };
         Self {
             allowed: decision.allowed,
-            allowed_in_ms: (!is_endless).then_some(decision.retry_after_ms),
-            cause: decision.cause(),
+            allowed_in_ms: if is_outlasted {
+                limits_end_ms.max(expiry_ms(OverrideLayer::Block))
+            } else {
+                wait_ms
+            },
+            is_hint: !decision.allowed && (is_outlasted || waits_for_work),
+            cause,
         }
     }
 }

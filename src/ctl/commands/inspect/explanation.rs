@@ -36,10 +36,15 @@ fn describe_next_check(next: &NextCheckBody) -> String {
     let verdict = match next.allowed_in_ms {
         _ if next.allowed => return "allowed".to_owned(),
         // Rounded up like `Retry-After`, so that whoever waits this long has waited long enough.
-        Some(ms) => format!(
-            "allowed in {}",
-            duration(ms.div_ceil(1000).saturating_mul(1000))
-        ),
+        Some(ms) => {
+            let wait = duration(ms.div_ceil(1000).saturating_mul(1000));
+            let promise = if next.is_hint {
+                "denied; ask again"
+            } else {
+                "allowed"
+            };
+            format!("{promise} in {wait}")
+        }
         None => "denied until the block is removed".to_owned(),
     };
     match next.cause {
@@ -59,6 +64,7 @@ fn describe_source(settings: &SettingsBody) -> String {
                 entry.table
             )
         }
+        (LimitSource::Unknown, _) => "unknown without the key's text".to_owned(),
         (LimitSource::FileOverride | LimitSource::Policy, _) => "the policy".to_owned(),
     }
 }

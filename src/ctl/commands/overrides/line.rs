@@ -36,6 +36,9 @@ pub(super) struct ExportLine {
     automatic: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     note: Option<String>,
+    /// The entries of `GET /v1/overrides` have it. An import ignores it.
+    #[serde(skip_serializing)]
+    etag: Option<String>,
     /// Lets an import accept a key that looks like a range or a prefix.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) literal: bool,
@@ -85,6 +88,7 @@ impl ExportLine {
             timezone: body.timezone,
             automatic: body.automatic,
             note: body.note,
+            etag: None,
             literal,
         }
     }

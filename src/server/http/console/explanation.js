@@ -32,7 +32,7 @@ function tierTag({ tier, limits }, settings, policy) {
   if (tier) return tag(`tier ${tier}`);
   if (limits.length === 0) return false;
   // Custom limits hide a tier that is set below them, so "no tier" could be untrue.
-  if (settings && settings.limits_from !== "policy") return tag("custom limits");
+  if (settings && settings.limits_from !== "policy" && settings.limits_from !== "unknown") return tag("custom limits");
   return Boolean(settings && policy?.tiers.length) && tag("no tier");
 }
 
@@ -70,13 +70,14 @@ export function describeKey({ key, next_check, unknown_because, usage, settings 
 }
 
 /** @param {NextCheck} next */
-function describeNextCheck({ allowed, allowed_in_ms, cause }) {
+function describeNextCheck({ allowed, allowed_in_ms, is_hint, cause }) {
   if (allowed) return "The next check will be allowed.";
   const reason = cause ? describeCause(cause) : "Denied";
   if (allowed_in_ms === null) return html("b", {}, `${reason}.`);
   // The node's time is then only a hint of when to ask again.
   const waitsForWork = cause?.reserved || cause?.limit?.endsWith("concurrent");
   if (waitsForWork) return `${reason}. The next check can be allowed as soon as one of the key's open reservations ends.`;
+  if (is_hint) return `${reason}. In ${format.wait(allowed_in_ms)}, the key's temporary override will have ended, and its other limits decide.`;
   const time = format.second(Date.now() + allowed_in_ms + 999);
   return [`${reason}. `, html("b", {}, `The next check will be allowed in ${format.wait(allowed_in_ms)}`), `, on ${time}.`];
 }

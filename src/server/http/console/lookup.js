@@ -23,6 +23,7 @@ import { accessNotice, errorMessage, keyHeading, placeholder, warning } from "./
  * @property {{ explanation: Explanation, readAt: number }} [known] From the latest reply that had one.
  * @property {Policy} [policy]
  * @property {RecentDenials} [denials]
+ * @property {boolean} [needsText] Whether the key is secret, but its hash does not tell its limits.
  * @property {boolean} [isInUse] Whether the node has had anything for the key with this very text.
  */
 
@@ -138,6 +139,27 @@ async function load(lookup) {
   lookup.denials = denials ?? lookup.denials;
   lookup.isInUse ||= isListed(lookup) || lookup.known?.explanation.usage?.limits.some(({ used }) => used > 0);
   show(lookup);
+  await switchToHash(lookup);
+}
+
+/**
+ * Names a secret key by its hash from now on, because a proxy may log the URLs of requests. Its text
+ * stays only if that decides which prefix of the policy file applies.
+ * @param {Lookup} lookup
+ */
+async function switchToHash(lookup) {
+  const explanation = lookup.reply?.body;
+  const isSecretText = lookup.target.key && explanation && explanation.key === explanation.key_hash && !explanation.looks_like;
+  if (!isSecretText || !showsDetails || lookup.needsText || isInline(lookup.target.policy)) return;
+
+  const byHash = { policy: lookup.target.policy, key_hash: explanation.key_hash };
+  const { response } = await explain(byHash);
+  if (current !== lookup || !response.ok) return;
+  lookup.needsText = response.body.settings?.limits_from === "unknown";
+  if (lookup.needsText) return;
+  lookup.target = byHash;
+  openDenials(byHash);
+  await refreshDenials();
 }
 
 /**
@@ -198,8 +220,7 @@ function show(lookup) {
   byId("copy-link").hidden = !showsDetails || !linkTarget(lookup);
   if (showsDetails) update(settings, describeSettings(lookup));
 
-  // The text of a secret key does not stay on the page. Requests keep using it, because a hash
-  // does not tell which prefix of the policy file applies.
+  // The text of a secret key does not stay on the page.
   if (key && looksLikeHash(key) && unescapeKey(keyInput.value) === target.key && showsDetails && isKey) {
     fillName({ key_hash: key });
     history.replaceState(null, "", pageUrl("lookup", { policy: target.policy, key_hash: key }));

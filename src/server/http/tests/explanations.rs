@@ -41,7 +41,7 @@ async fn set_override(node: &TestNode, path: &str, body: Value) {
 async fn the_wait_includes_a_limit_that_outlasts_the_block() {
     let node = TestNode::start(POLICIES);
     let next_check = async || explain(&node, "api.v2/k").await["next_check"].clone();
-    let allowed = json!({"allowed": true, "allowed_in_ms": 0, "cause": null});
+    let allowed = json!({"allowed": true, "allowed_in_ms": 0, "is_hint": false, "cause": null});
     assert_eq!(next_check().await, allowed);
     assert_eq!(
         node.send("GET /v1/check/api.v2?key=k", &[]).await.status,
@@ -59,6 +59,30 @@ async fn the_wait_includes_a_limit_that_outlasts_the_block() {
 
     set_override(&node, "api.v2/k", json!({"limits": "blocked"})).await;
     assert_eq!(next_check().await["allowed_in_ms"], Value::Null);
+}
+
+#[tokio::test]
+async fn the_wait_ends_with_the_temporary_limits_that_cause_it() {
+    let node = TestNode::start(POLICIES);
+    let trial = json!({"limits": ["1/day"], "expires_in_ms": 600_000});
+    set_override(&node, "api.v2/k", trial).await;
+    node.send("GET /v1/check/api.v2?key=k", &[]).await;
+
+    let next = explain(&node, "api.v2/k").await["next_check"].clone();
+    assert_eq!(
+        (&next["allowed"], &next["is_hint"]),
+        (&json!(false), &json!(true))
+    );
+    assert!(next["allowed_in_ms"].as_u64().unwrap() < 700_000, "{next}");
+}
+
+#[tokio::test]
+async fn a_hash_does_not_tell_which_prefix_applies() {
+    let node = TestNode::start(POLICIES);
+    let by_text = explain(&node, "api.v2/trial-7").await;
+    let hash = by_text["key_hash"].as_str().unwrap();
+    let by_hash = explain(&node, &format!("api.v2?key_hash={hash}")).await;
+    assert_eq!(by_hash["settings"]["limits_from"], "unknown");
 }
 
 #[tokio::test]
