@@ -1,8 +1,11 @@
 package ratelimit
 
 import (
+	"cmp"
 	"context"
+	"crypto/tls"
 	"net"
+	"net/url"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -45,16 +48,60 @@ func (o *addressOrder) sort(ips []net.IPAddr) {
 	})
 }
 
+// A target is where the connections to an endpoint lead.
+type target struct {
+	address string
+	tls     *tls.Config // nil for plain HTTP
+}
+
+func newTarget(endpoint string, config *tls.Config) target {
+	u, _ := url.Parse(endpoint) // newConfig has validated it
+	if u.Scheme == "http" {
+		return target{address: net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), "80"))}
+	}
+	config = cmp.Or(config.Clone(), new(tls.Config))
+	config.ServerName = cmp.Or(config.ServerName, u.Hostname())
+	config.NextProtos = nil // a configuration that is shared with an http.Client may offer HTTP/2
+	return target{net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), "443")), config}
+}
+
 // A dialer connects to whichever address of a name answers first. A [net.Dialer] tries the addresses
 // of one family in turn, and waits at least two seconds for each, which is longer than most calls.
 type dialer struct {
 	timeout   time.Duration
 	headStart time.Duration // of each address over the next, unless it fails earlier
-	order     *addressOrder
+	order     addressOrder
+	dial      func(ctx context.Context, network, address string) (net.Conn, error) // tests replace it
 }
 
-func (d dialer) dial(ctx context.Context, network, address string) (net.Conn, error) {
+func newDialer(callTimeout time.Duration) *dialer {
+	d := &dialer{timeout: max(callTimeout, minBackgroundTimeout), headStart: min(callTimeout/8, maxHeadStart)}
+	d.dial = d.dialFastest
+	return d
+}
+
+// connect opens a connection, and calls onSocket before any TLS handshake.
+func (d *dialer) connect(ctx context.Context, to target, onSocket func(peer net.Addr)) (*connection, error) {
 	ctx, cancel := context.WithTimeout(ctx, d.timeout)
+	defer cancel()
+	socket, err := d.dial(ctx, "tcp", to.address)
+	if err != nil {
+		return nil, err
+	}
+	onSocket(socket.RemoteAddr())
+	if to.tls == nil {
+		return newConnection(socket, socket), nil
+	}
+	stream := tls.Client(socket, to.tls)
+	if err := stream.HandshakeContext(ctx); err != nil {
+		socket.Close()
+		return nil, err
+	}
+	return newConnection(socket, stream), nil
+}
+
+func (d *dialer) dialFastest(ctx context.Context, network, address string) (net.Conn, error) {
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {

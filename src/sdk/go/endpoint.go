@@ -7,11 +7,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"net"
 	"net/http"
-	"net/http/httptrace"
 	"regexp"
 	"strconv"
 	"strings"
@@ -20,10 +18,7 @@ import (
 	"time"
 )
 
-const (
-	maxNodeTimeout   = time.Minute // the largest timeout_ms that a node accepts
-	maxResponseBytes = 16 << 20
-)
+const maxNodeTimeout = time.Minute // the largest timeout_ms that a node accepts
 
 // outagePattern finds a degraded decision or an outage's error, also in a batch. Quotes in a key are
 // escaped.
@@ -34,10 +29,13 @@ var outagePattern = regexp.MustCompile(`"source":"degraded"|"status":50[34]`)
 type endpoint struct {
 	url      string
 	token    string
-	pools    pools
 	lifetime context.Context // the client's
 	breaker  breaker
 	batcher  batcher
+
+	calls     *pool
+	unbounded *pool // serves waiters and probes
+	addresses *addressOrder
 
 	ordinary   waitQueue
 	urgent     waitQueue
@@ -45,8 +43,11 @@ type endpoint struct {
 	served     atomic.Uint64 // counts the responses with a decision, and the urgent requests that succeeded
 }
 
-func newEndpoint(lifetime context.Context, url string, pools pools, cfg config) *endpoint {
-	e := &endpoint{url: url, token: cfg.token, pools: pools, lifetime: lifetime}
+func newEndpoint(lifetime context.Context, url string, dialer *dialer, cfg config) *endpoint {
+	e := &endpoint{url: url, token: cfg.token, lifetime: lifetime, addresses: &dialer.order}
+	target := newTarget(url, cfg.tls)
+	e.calls = newPool(lifetime, dialer, target, maxConnections)
+	e.unbounded = newPool(lifetime, dialer, target, unlimitedDials)
 	e.ordinary.maxInFlight = maxOrdinaryRequests
 	e.urgent.maxInFlight = maxUrgentRequests
 	e.connecting.maxInFlight = maxConnectingWaiters
@@ -66,7 +67,8 @@ type request struct {
 	noContent           bool // success is 204
 	isUrgent            bool // a renewal, a close or a charge
 	isProbe             bool
-	connectsEarly       bool // connecting may take only half of the time, so that another endpoint can be tried
+	connectsEarly       bool   // connecting may take only half of the time, so that another endpoint can be tried
+	onConnection        func() // is called once the attempt has a connection, unless it is nil
 	callOptions
 }
 
@@ -143,9 +145,7 @@ func (e *endpoint) sendNow(r request, deadline time.Time) (*response, *Error) {
 	if r.connectsEarly {
 		connecting := time.AfterFunc(time.Until(deadline)/2, cancel)
 		defer connecting.Stop()
-		ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-			GotConn: func(httptrace.GotConnInfo) { connecting.Stop() },
-		})
+		r.onConnection = func() { connecting.Stop() }
 	}
 	return e.attempt(ctx, r, deadline)
 }
@@ -172,12 +172,10 @@ func (e *endpoint) sendWaiter(caller context.Context, r request, deadline time.T
 	// Connecting gets no extra time.
 	connecting := time.AfterFunc(timeout, cancel)
 	defer connecting.Stop()
-	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-		GotConn: func(httptrace.GotConnInfo) {
-			connecting.Stop()
-			letNextConnect()
-		},
-	})
+	r.onConnection = func() {
+		connecting.Stop()
+		letNextConnect()
+	}
 
 	resp, failure := e.attempt(ctx, r, time.Now().Add(timeout))
 	switch {
@@ -213,18 +211,48 @@ func (e *endpoint) attempt(ctx context.Context, r request, deadline time.Time) (
 }
 
 func (e *endpoint) roundTrip(ctx context.Context, r request, deadline time.Time) (*response, *Error) {
-	var conn atomic.Pointer[httptrace.GotConnInfo]
-	var dialed atomic.Pointer[string] // is known before the TLS handshake
-	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-		GetConn: func(string) { conn.Store(nil) },
-		GotConn: func(info httptrace.GotConnInfo) { conn.Store(&info) },
-		ConnectDone: func(_, address string, err error) {
-			if err == nil {
-				dialed.Store(&address)
-			}
-		},
-	})
+	req, err := e.encode(r, deadline)
+	if err != nil {
+		return nil, invalid("bad-request", "%v", err)
+	}
+	pool, maxIdle := e.calls, maxIdleTime
+	if r.isWaiter() || r.isProbe {
+		pool = e.unbounded
+	} else if r.atMostOnce {
+		maxIdle = maxTrustedIdleTime
+	}
+	conn, err := pool.take(ctx, maxIdle)
+	if err != nil {
+		if !r.isProbe { // A probe on an old connection would keep closing the breaker.
+			e.unbounded.closeIdle()
+		}
+		return nil, e.networkError(ctx, err, false)
+	}
+	if r.onConnection != nil {
+		r.onConnection()
+	}
 
+	resp, body, isReusable, err := conn.exchange(ctx, req)
+	switch {
+	case err != nil:
+		if ctx.Err() != context.Canceled {
+			e.addresses.leave(conn.socket.RemoteAddr().String())
+			if conn.wasIdle { // The others may lead to the same node, and would each fail a call.
+				pool.closeIdle()
+			}
+		}
+		return nil, e.networkError(ctx, err, true)
+	case isReusable:
+		pool.put(conn)
+	case resp.Close && (resp.StatusCode == http.StatusServiceUnavailable || outagePattern.Match(body)):
+		// A healthy node also closes connections, when they are old.
+		e.addresses.leave(conn.socket.RemoteAddr().String())
+		pool.closeIdle()
+	}
+	return &response{e.url, resp.StatusCode, resp.Header, body}, nil
+}
+
+func (e *endpoint) encode(r request, deadline time.Time) (*http.Request, error) {
 	// The node gets less time than we have, so that its answer arrives even if the policy fails closed.
 	timeout := min(max(time.Until(deadline)/5*4, time.Millisecond), maxNodeTimeout)
 	target := e.url + r.path
@@ -234,9 +262,9 @@ func (e *endpoint) roundTrip(ctx context.Context, r request, deadline time.Time)
 	if r.query != "" {
 		target += "&" + r.query
 	}
-	req, err := http.NewRequestWithContext(ctx, r.method, target, bytes.NewReader(r.body))
+	req, err := http.NewRequest(r.method, target, bytes.NewReader(r.body))
 	if err != nil {
-		return nil, invalid("bad-request", "%v", err)
+		return nil, err
 	}
 	if r.body != nil {
 		req.Header.Set("Content-Type", "application/json")
@@ -245,38 +273,7 @@ func (e *endpoint) roundTrip(ctx context.Context, r request, deadline time.Time)
 		req.Header.Set("Authorization", "Bearer "+e.token)
 	}
 	maps.Copy(req.Header, r.header)
-
-	pool := e.pools.choose(r)
-	resp, err := pool.RoundTrip(req)
-	used := conn.Load()
-	if err != nil {
-		switch {
-		case used == nil:
-			if address := dialed.Load(); address != nil {
-				e.pools.addressOrder.leave(*address)
-			}
-			if !r.isProbe { // A probe on an old connection would keep closing the breaker.
-				e.pools.unbounded.CloseIdleConnections()
-			}
-		case ctx.Err() != context.Canceled:
-			e.pools.addressOrder.leave(used.Conn.RemoteAddr().String())
-			if used.Reused { // The others may lead to the same node, and would each fail a call.
-				pool.CloseIdleConnections()
-			}
-		}
-		return nil, e.networkError(ctx, err, used != nil)
-	}
-	defer resp.Body.Close()
-	body, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes))
-	if err != nil {
-		return nil, e.networkError(ctx, err, true)
-	}
-	// A healthy node also closes connections, when they are old.
-	if resp.Close && (resp.StatusCode == http.StatusServiceUnavailable || outagePattern.Match(body)) {
-		e.pools.addressOrder.leave(used.Conn.RemoteAddr().String())
-		pool.CloseIdleConnections()
-	}
-	return &response{e.url, resp.StatusCode, resp.Header, body}, nil
+	return req, nil
 }
 
 // networkError classifies the failure to get an HTTP response. A misconfiguration is no outage:

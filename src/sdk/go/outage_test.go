@@ -156,9 +156,9 @@ func TestLongOutageIsLoggedOncePerMinute(t *testing.T) {
 
 func TestSilentEndpointIsLeftWithinOneCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var hosts []string
+		hosts := make(chan string, 10)
 		client := stubClientOf(t, []string{"http://silent", "http://node"}, func(r *http.Request) string {
-			hosts = append(hosts, r.Host)
+			hosts <- r.Host
 			if r.Host == "silent" {
 				<-r.Context().Done()
 			}
@@ -167,7 +167,11 @@ func TestSilentEndpointIsLeftWithinOneCall(t *testing.T) {
 		client.PreferFirstEndpoint()
 		client.Check(t.Context(), "p", "k")
 		client.Check(t.Context(), "p", "k")
-		if got := strings.Join(hosts, " "); got != "silent node node" {
+		got := ""
+		for len(hosts) > 0 {
+			got += " " + <-hosts
+		}
+		if got != " silent node node" {
 			t.Errorf("the requests went to: %s", got)
 		}
 	})
@@ -225,9 +229,8 @@ func TestBreakerStaysOpenOnlyWhileProbesRun(t *testing.T) {
 
 func TestLackOfFileDescriptorsDoesNotFailOpen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		// The stub serves only http, so this client dials.
-		client := stubClientOf(t, []string{"https://node"}, nil, WithTimeout(time.Second), OnUnavailable(Allow))
-		client.transport.pools.calls.DialContext = func(context.Context, string, string) (net.Conn, error) {
+		client := stubClient(t, nil, WithTimeout(time.Second), OnUnavailable(Allow))
+		client.transport.dialer.dial = func(context.Context, string, string) (net.Conn, error) {
 			return nil, &net.OpError{Op: "dial", Err: syscall.EMFILE}
 		}
 		for range 5 {

@@ -5,6 +5,8 @@ package ratelimit
 // These tests need a controlled clock, or responses that a node does not give on demand.
 
 import (
+	"bufio"
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -12,7 +14,6 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"net/http/httptrace"
 	"reflect"
 	"slices"
 	"strings"
@@ -30,8 +31,6 @@ const keyOverloaded = `{"status": 409, "code": "key-overloaded", "detail": "the 
 type stub func(*http.Request) string
 
 func (s stub) RoundTrip(r *http.Request) (*http.Response, error) {
-	conn, _ := net.Pipe()
-	httptrace.ContextClientTrace(r.Context()).GotConn(httptrace.GotConnInfo{Conn: conn})
 	status, body := http.StatusOK, s(r)
 	if err := r.Context().Err(); err != nil {
 		return nil, err
@@ -63,10 +62,35 @@ func stubClientVia(t *testing.T, endpoints []string, respond http.RoundTripper, 
 		t.Fatal(err)
 	}
 	t.Cleanup(client.Close)
-	for _, pool := range client.transport.pools.all() {
-		pool.RegisterProtocol("http", respond)
+	client.transport.dialer.dial = func(context.Context, string, string) (net.Conn, error) {
+		near, far := net.Pipe()
+		go serveStub(far, respond)
+		return near, nil
 	}
 	return client
+}
+
+// serveStub answers the requests on conn. Their context ends when the client hangs up.
+func serveStub(conn net.Conn, respond http.RoundTripper) {
+	ctx, hangUp := context.WithCancel(context.Background())
+	defer hangUp()
+	reader := bufio.NewReader(conn)
+	for {
+		request, err := http.ReadRequest(reader)
+		if err != nil {
+			return
+		}
+		body, _ := io.ReadAll(request.Body)
+		request.Body = io.NopCloser(bytes.NewReader(body))
+		go func() {
+			response, err := respond.RoundTrip(request.WithContext(ctx))
+			if err != nil {
+				return
+			}
+			body, _ := io.ReadAll(response.Body)
+			fmt.Fprintf(conn, "HTTP/1.1 %d \r\nContent-Length: %d\r\n\r\n%s", response.StatusCode, len(body), body)
+		}()
+	}
 }
 
 func stubDenial(window time.Duration) stub {

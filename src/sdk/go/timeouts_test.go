@@ -6,6 +6,7 @@ package ratelimit_test
 
 import (
 	"context"
+	"crypto/tls"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -286,4 +287,51 @@ func TestResponseThatTricklesTimesOut(t *testing.T) {
 			t.Errorf("a %s that trickles gave %v", step, err)
 		}
 	}
+}
+
+func TestConnectionThatTheNodeClosedWhileIdleIsNotUsed(t *testing.T) {
+	for name, start := range map[string]func(http.Handler) *httptest.Server{"http": httptest.NewServer, "https": httptest.NewTLSServer} {
+		t.Run(name, func(t *testing.T) {
+			var peers sync.Map
+			server := start(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				peers.Store(r.RemoteAddr, true)
+				io.WriteString(w, `{"limits": [], "charges": [{}]}`)
+			}))
+			t.Cleanup(server.Close)
+			trust := server.Client().Transport.(*http.Transport).TLSClientConfig
+			client := newClient(t, []string{server.URL}, ratelimit.WithTLS(trust))
+			for range 3 {
+				_, err := client.Usage(t.Context(), "p", "k")
+				check(t, err)
+			}
+			server.CloseClientConnections()
+
+			// A charge is never resent, so it would fail on the old connection.
+			_, err := client.Charge(t.Context(), "p", "k")
+			check(t, err)
+			connections := 0
+			for range peers.Range {
+				connections++
+			}
+			equal(t, "connections", connections, 2)
+		})
+	}
+}
+
+func TestConnectionThatComesTooLateServesTheNextCall(t *testing.T) {
+	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		io.WriteString(w, `{"limits": []}`)
+	}))
+	server.TLS = &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
+		time.Sleep(600 * time.Millisecond) // longer than an impatient call
+		return nil, nil
+	}}
+	server.StartTLS()
+	t.Cleanup(server.Close)
+	trust := server.Client().Transport.(*http.Transport).TLSClientConfig
+	client := newClient(t, []string{server.URL}, append(impatient, ratelimit.WithTLS(trust))...)
+	eventually(t, "a call succeeds", func() bool {
+		_, err := client.Usage(t.Context(), "p", "k")
+		return err == nil
+	})
 }

@@ -9,7 +9,7 @@ import (
 // transport runs calls: sequences of attempts at the endpoints, within a timeout.
 type transport struct {
 	balancer balancer
-	pools    pools
+	dialer   *dialer
 	timeout  time.Duration
 	lifetime context.Context // ends when the client is closed
 	stop     context.CancelFunc
@@ -41,23 +41,24 @@ func newTransport(cfg config) *transport {
 	t := &transport{timeout: cfg.timeout, balancer: balancer{rebalanceInterval: cfg.rebalanceInterval}}
 	t.balancer.measureAt = time.Now().Add(firstMeasurementDelay)
 	t.lifetime, t.stop = context.WithCancel(context.Background())
-	t.pools = newPools(cfg)
+	t.dialer = newDialer(cfg.timeout)
 	for _, url := range cfg.endpoints {
-		t.balancer.endpoints = append(t.balancer.endpoints, newEndpoint(t.lifetime, url, t.pools, cfg))
+		t.balancer.endpoints = append(t.balancer.endpoints, newEndpoint(t.lifetime, url, t.dialer, cfg))
 	}
 	return t
 }
 
 // hasAlternative reports whether a retry is known to have another node to go to.
 func (t *transport) hasAlternative() bool {
-	return len(t.balancer.endpoints) > 1 || t.pools.addressOrder.hasSeveral.Load()
+	return len(t.balancer.endpoints) > 1 || t.dialer.order.hasSeveral.Load()
 }
 
 // close ends all attempts, probes and connections.
 func (t *transport) close() {
 	t.stop()
-	for _, pool := range t.pools.all() {
-		pool.CloseIdleConnections()
+	for _, e := range t.balancer.endpoints {
+		e.calls.closeIdle()
+		e.unbounded.closeIdle()
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"io"
+	"net"
 	"net/http"
 	"slices"
 	"strconv"
@@ -260,15 +261,12 @@ func TestWaiterStaysAtASlowNodeAndSitsOutAFrozenOne(t *testing.T) {
 	})
 }
 
-type refusingNode struct{}
-
-func (refusingNode) RoundTrip(*http.Request) (*http.Response, error) {
-	return nil, errors.New("connection refused")
-}
-
 func TestFallbackDecidesBetweenTheEndOfTheWaitAndThatOfTheContext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		client := stubClientVia(t, []string{"http://node"}, refusingNode{}, WithTimeout(3*time.Second), OnUnavailable(Allow))
+		client := stubClient(t, nil, WithTimeout(3*time.Second), OnUnavailable(Allow))
+		client.transport.dialer.dial = func(context.Context, string, string) (net.Conn, error) {
+			return nil, errors.New("connection refused")
+		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 

@@ -108,9 +108,8 @@ func TestChargesAreNotShed(t *testing.T) {
 func TestCrowdOfWaitersConnectsAFewAtATime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var dials atomic.Int64
-		// The stub serves only http, so this client dials.
-		client := stubClientOf(t, []string{"https://node"}, nil, quiet)
-		client.transport.pools.unbounded.DialContext = func(context.Context, string, string) (net.Conn, error) {
+		client := stubClient(t, nil, quiet)
+		client.transport.dialer.dial = func(context.Context, string, string) (net.Conn, error) {
 			dials.Add(1)
 			<-t.Context().Done()
 			return nil, net.ErrClosed
