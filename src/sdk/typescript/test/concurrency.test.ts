@@ -137,6 +137,31 @@ interface Ending {
 /** The styles whose response begins before their work. */
 const STREAMS = /write|pipeline|stream/i;
 
+/** Whether Node tells a response that is pipelined behind another of a hang-up. Node 24 does. */
+async function isQueuedResponseClosed(): Promise<boolean> {
+  const server = http.createServer().listen(0, "127.0.0.1");
+  await once(server, "listening");
+  const responses: http.ServerResponse[] = [];
+  server.on("request", (_request, response) => responses.push(response));
+  const socket = net.connect((server.address() as net.AddressInfo).port, "127.0.0.1");
+  socket.write("GET / HTTP/1.1\r\nHost: test\r\n\r\n".repeat(2));
+  await until(() => responses.length === 2);
+  socket.destroy();
+  await until(() => responses[0]?.closed === true);
+  await once(server.close(), "close");
+  await sleep(1);
+  return responses[1]?.closed === true;
+}
+
+const CLOSES_QUEUED_RESPONSES = await isQueuedResponseClosed();
+
+const HANG_UP_WITHOUT_RESPONSE: Ending = {
+  hangsUp: true,
+  result: "give up",
+  releasedDuringWork: STREAMS,
+  expires: /Express (async|callback)/,
+};
+
 const ENDINGS: Record<string, Ending> = {
   "a response": { result: "respond" },
   "a response to HEAD": {
@@ -147,17 +172,12 @@ const ENDINGS: Record<string, Ending> = {
   "an error": { result: "fail" },
   "a hang-up and a response": { hangsUp: true, result: "respond", releasedDuringWork: STREAMS },
   "a hang-up and an error": { hangsUp: true, result: "fail", releasedDuringWork: STREAMS },
-  "a hang-up and no response": {
-    hangsUp: true,
-    result: "give up",
-    releasedDuringWork: STREAMS,
-    expires: /Express (async|callback)/,
-  },
+  "a hang-up and no response": HANG_UP_WITHOUT_RESPONSE,
   "a hang-up behind another request": {
     requests: ["GET /stuck", "GET /"],
-    hangsUp: true,
-    result: "give up",
-    expires: /Express/,
+    ...(CLOSES_QUEUED_RESPONSES
+      ? HANG_UP_WITHOUT_RESPONSE
+      : { hangsUp: true, result: "give up", expires: /Express/ }),
   },
 };
 
@@ -210,8 +230,8 @@ describe("the permit comes back", { concurrency: true }, () => {
       const hangUp = await call(t, app, requests);
       await until(() => permits.sent.renewals > 0);
       await hangUp();
-      const hasBegun = requests.length === 1;
-      await (hasBegun ? permits.untilReleased() : permits.untilExpired());
+      const isReported = requests.length === 1 || CLOSES_QUEUED_RESPONSES;
+      await (isReported ? permits.untilReleased() : permits.untilExpired());
     });
   }
 
