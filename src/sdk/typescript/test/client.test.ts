@@ -137,7 +137,7 @@ describe("batching", () => {
 });
 
 for (const [transport, options] of [
-  ["node:http", {}],
+  ["undici", {}],
   ["fetch", { fetch }],
 ] as const) {
   describe(`over ${transport}`, () => {
