@@ -136,6 +136,7 @@ def describe_run(arguments, programs, missing):
         "missing": missing,
         "seconds": arguments.seconds,
         "rounds": 0,
+        "load_averages": [os.getloadavg()[0]],
         # By workload and system: a report, or {"failure": reason}, for each round.
         "workloads": {},
     }
@@ -154,8 +155,9 @@ def run_round(arguments, programs, results):
                 report = {"failure": str(error)}
                 outcome = f"FAILED: {error}"
             reports[system.name].append(report)
-            print(f"round {number}  {workload.name:22} {system.name:44} {outcome}", file=sys.stderr)
+            print(f"round {number}  {workload.name:24} {system.name:44} {outcome}", file=sys.stderr)
     results["rounds"] = number
+    results["load_averages"].append(os.getloadavg()[0])
 
 
 def render(results, directory):

@@ -15,7 +15,8 @@ THROTTLECRAB_VERSION = "0.4.40"
 # The module's tags stop in 2020, so this names a commit.
 ENVOY_RATELIMIT_VERSION = "v1.4.1-0.20260122083618-3fb702589d36"
 SDKS = ROOT / "src/sdk"
-SDK_GENERATORS = ["python/benchmark.py", "typescript/bench/cpu.js", "go/bench/main.go", "go/bench/flood.go"]
+SDK_GENERATORS = ["python/benchmark.py", "typescript/bench/cpu.js"]
+PYTHON_PACKAGES = ["limits", "redis", "starlette", "uvicorn"]
 
 
 def redis(directory):
@@ -82,6 +83,7 @@ def copy_sdks(sources, directory):
     shutil.copytree(sources, copy, ignore=shutil.ignore_patterns("node_modules", "dist"))
     for generator in SDK_GENERATORS:
         shutil.copy(SDKS / generator, copy / generator)
+    shutil.copytree(SDKS / "go/bench", copy / "go/bench", dirs_exist_ok=True)
     return copy
 
 
@@ -90,16 +92,15 @@ def python_generator(directory, sdks=SDKS):
     python = directory / "python/bin/python"
     if not python.exists():
         run(sys.executable, "-m", "venv", directory / "python")
-    requirements = (sdk / "requirements-dev.txt").read_text().splitlines()
-    redis_py = next(line for line in requirements if line.startswith("redis=="))
-    run(python, "-m", "pip", "install", "--quiet", redis_py, "--editable", sdk)
+    requirements = (SDKS / "python/requirements-dev.txt").read_text().splitlines()
+    pinned = [line for line in requirements if line.partition("==")[0] in PYTHON_PACKAGES]
+    run(python, "-m", "pip", "install", "--quiet", *pinned, "--editable", sdk)
     return [python, sdk / "benchmark.py"]
 
 
 def typescript_generator(_directory, sdks=SDKS):
     sdk = sdks / "typescript"
-    if not (sdk / "node_modules").exists():
-        run("npm", "ci", "--ignore-scripts", "--prefer-offline", "--no-audit", "--no-fund", cwd=sdk)
+    run(sdk / "install-packages")
     run("npm", "run", "build", "--", "--noCheck", cwd=sdk)
     return ["node", sdk / "bench/cpu.js"]
 

@@ -13,6 +13,7 @@ UNITS = {
     "server-cpu": "ns of server CPU",
     "accuracy": "% of the limit",
     "failover": "ms",
+    "commands": "ms in all",
 }
 RATIO_NAMES = {
     "throughput": "Throughput",
@@ -26,6 +27,8 @@ def main_value(kind, report):
     """Returns the figure by which a report is judged, in the unit that `UNITS` gives."""
     if kind == "failover":
         return report["longest_wait_ms"]
+    if kind == "commands":
+        return 1000 * sum(command["seconds"] for command in report["commands"].values())
     if kind == "throughput":
         return report["checks_per_second"]
     if kind == "latency":
@@ -47,6 +50,11 @@ def successes(reports):
 
 def describe_versions(results):
     return ", ".join(f"{name} {version}" for name, version in results["versions"].items())
+
+
+def describe_load(results):
+    """Much more than the number of cores shows that the machine had other work."""
+    return ", ".join(f"{load:.1f}" for load in results["load_averages"])
 
 
 def cells(kind, reports):
@@ -97,9 +105,33 @@ def cells(kind, reports):
     }
 
 
+def command_rows(reports):
+    for command in reports[0]["commands"]:
+        runs = [report["commands"][command] for report in reports]
+        yield {
+            "command": f"`{command}`",
+            "seconds": format_summary([run["seconds"] for run in runs], ".2f"),
+            "its CPU time, s": format_summary([run["cpu_seconds"] for run in runs], ".2f"),
+            "its peak memory, MB": format_summary([run["peak_rss_bytes"] / 1e6 for run in runs]),
+        }
+
+
 def table(rows):
     lines = [f"| {' | '.join(row)} |" for row in [rows[0].keys(), *(r.values() for r in rows)]]
     return "\n".join([lines[0], "|---" * len(rows[0]) + "|", *lines[1:]])
+
+
+def compare_middleware(ours, theirs, by_system):
+    """Subtracts medians, since the difference within one round can be all noise."""
+    systems = (ours, theirs, ours.bare)
+    times = [[report["client_cpu_ns"] for report in successes(by_system[s.name])] for s in systems]
+    if not all(times):
+        return
+    with_ours, with_theirs, bare = (median(each) / 1000 for each in times)
+    yield (
+        f"*{ours.name}* adds {with_ours - bare:.0f} µs of CPU time to a request, and "
+        f"*{theirs.name}* adds {with_theirs - bare:.0f} µs."
+    )
 
 
 def comparisons(workload, by_system):
@@ -108,6 +140,9 @@ def comparisons(workload, by_system):
         rounds = zip(by_system.get(subject.name, []), by_system.get(baseline.name, []))
         rounds = [pair for pair in rounds if len(successes(pair)) == 2]
         if not rounds:
+            continue
+        if getattr(subject, "bare", None):
+            yield from compare_middleware(subject, baseline, by_system)
             continue
         kind = workload.kind
         ratios = [main_value(kind, ours) / main_value(kind, theirs) for ours, theirs in rounds]
@@ -125,7 +160,10 @@ def section(workload, by_system):
     rows = []
     failures = []
     for name, reports in by_system.items():
-        if passed := successes(reports):
+        passed = successes(reports)
+        if passed and workload.kind == "commands":
+            rows += command_rows(passed)
+        elif passed:
             rows.append({"system": name} | cells(workload.kind, passed))
         if reasons := [report["failure"] for report in reports if "failure" in report]:
             count = f"{len(reasons)} of {len(reports)} rounds"
@@ -145,6 +183,7 @@ def render(results):
         "[method](../../src/docs/reference/benchmarks.md).",
         f"{results['setup']}\n"
         f"- Versions: {describe_versions(results)}.\n"
+        f"- Load average before the first round and after each: {describe_load(results)}.\n"
         f"- Rounds: {results['rounds']}, of {results['seconds']:g} s per measurement. "
         "Cells show the median and the range."
         + "".join(f"\n- **Not measured: {n}** ({why})." for n, why in results["missing"].items()),

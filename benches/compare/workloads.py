@@ -9,6 +9,7 @@ import accuracy
 import counts
 import failover
 import sdks
+from admin import AdminWorkload
 from envoy import EnvoyRatelimit, ReplicatedGrpc
 from harness import MOST_DEFAULT_WORKERS
 from systems import (
@@ -177,6 +178,16 @@ SDK_WORKLOADS = [
         "sdks-concurrent", "50 callers that share a client", "client-cpu",
         Load(1, 50), sdks.SYSTEMS, sdks.PAIRS,
     ),
+    LoadWorkload(
+        "middleware-one-at-a-time", "Middleware, with one request in flight", "client-cpu",
+        Load(1, 1), sdks.APPLICATIONS, sdks.MIDDLEWARE_PAIRS,
+    ),
+    LoadWorkload(
+        "middleware-concurrent", "Middleware, with 50 requests in flight", "client-cpu",
+        Load(50, 50), sdks.APPLICATIONS, sdks.MIDDLEWARE_PAIRS,
+    ),
+    AdminWorkload("admin-few-keys", 10_000),
+    AdminWorkload("admin-many-keys", 1_000_000),
 ]  # fmt: skip
 
 
@@ -196,5 +207,5 @@ SUITES = {
     "single": Suite("One node, one replica", "single.md", SINGLE_NODE_WORKLOADS, has_chart=True),
     # A QUIC client connects to every node, and those handshakes would distort a shorter run.
     "replicas": Suite("Three nodes on one machine", "replicas.md", REPLICA_WORKLOADS, seconds=4),
-    "sdks": Suite("The SDKs, with one node and one replica", "sdks.md", SDK_WORKLOADS),
+    "sdks": Suite("The SDKs and the admin commands, with one node and one replica", "sdks.md", SDK_WORKLOADS),
 }

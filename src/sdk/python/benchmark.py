@@ -1,4 +1,4 @@
-"""Generates load for `tools/bench`, through this SDK or through redis-py.
+"""Generates load for `tools/bench`, through this SDK or through `limits` on Redis.
 
 benches/compare/sdks.py describes the argument and the output.
 """
@@ -8,26 +8,37 @@ import json
 import random
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
 
-import redis
-import redis.asyncio
+import limits
+import limits.aio
+import uvicorn
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse
+from starlette.routing import Route
 
-from distributed_rate_limiter import AsyncClient, Client
+from distributed_rate_limiter import AsyncClient, Client, Rule, asgi
 
 
 @dataclass(frozen=True)
 class Options:
     client: str
     urls: list[str]
-    in_flight: int
-    rate: int
-    keys: int
-    run_seconds: list[float]
-    increx_arguments: list[str]
+    permits: int
+    window_seconds: int
+    in_flight: int = 0
+    rate: int = 0
+    keys: int = 0
+    run_seconds: Sequence[float] = ()
+    framework: str = ""
+    address: str = ""
+
+    def limit(self) -> limits.RateLimitItem:
+        return limits.RateLimitItemPerSecond(self.permits, self.window_seconds)
 
 
 class Run:
@@ -128,29 +139,46 @@ async def measure_async_sdk(options: Options) -> None:
 
 
 def measure_redis(options: Options) -> None:
-    client: Any = redis.Redis.from_url(options.urls[0])
-
-    def check(key: str) -> bool:
-        _, increment = client.execute_command("INCREX", key, *options.increx_arguments)
-        return bool(increment)
-
-    with client:
-        run_threads(options, check)
+    limiter = limits.strategies.FixedWindowRateLimiter(limits.storage.RedisStorage(options.urls[0]))
+    run_threads(options, partial(limiter.hit, options.limit()))
 
 
-async def measure_async_redis(options: Options) -> None:
-    client: Any = redis.asyncio.Redis.from_url(options.urls[0])
+def connect_async_redis(options: Options) -> Callable[[str], Awaitable[bool]]:
+    storage = limits.aio.storage.RedisStorage(f"async+{options.urls[0]}", implementation="redispy")
+    return partial(limits.aio.strategies.FixedWindowRateLimiter(storage).hit, options.limit())
 
-    async def check(key: str) -> bool:
-        _, increment = await client.execute_command("INCREX", key, *options.increx_arguments)
-        return bool(increment)
 
-    async with client:
-        await run_tasks(options, check)
+def key_of(scope: asgi.Scope) -> str:
+    return str(dict(scope["headers"])[b"x-user"].decode())
+
+
+def limit_with_redis(app: asgi.App, options: Options) -> asgi.App:
+    hit = connect_async_redis(options)
+
+    async def limited(scope: asgi.Scope, receive: asgi.Receive, send: asgi.Send) -> None:
+        respond = app if await hit(key_of(scope)) else PlainTextResponse(status_code=429)
+        await respond(scope, receive, send)
+
+    return limited
+
+
+def serve(options: Options) -> None:
+    async def home(_request: Request) -> PlainTextResponse:
+        return PlainTextResponse("ok")
+
+    app: asgi.App = Starlette(routes=[Route("/", home)])
+    if options.client == "sdk":
+        app = asgi.RateLimitMiddleware(app, AsyncClient(options.urls), [Rule("load", key=key_of)])
+    elif options.client == "redis":
+        app = limit_with_redis(app, options)
+    host, port = options.address.split(":")
+    uvicorn.run(app, host=host, port=int(port), lifespan="off", log_level="warning")
 
 
 def main() -> None:
     options = Options(**json.loads(sys.argv[1]))
+    if options.framework:
+        return serve(options)
     match options.client:
         case "sdk":
             measure_sdk(options)
@@ -159,7 +187,7 @@ def main() -> None:
         case "redis":
             measure_redis(options)
         case "async-redis":
-            asyncio.run(measure_async_redis(options))
+            asyncio.run(run_tasks(options, connect_async_redis(options)))
         case unknown:
             sys.exit(f"unknown client {unknown!r}")
 

@@ -4,6 +4,7 @@ go 1.26.0
 
 require (
 	distributed-rate-limiter/ratelimit v0.0.0
+	github.com/go-redis/redis_rate/v10 v10.0.1
 	github.com/redis/go-redis/v9 v9.24.1
 )
 

@@ -1,4 +1,4 @@
-// Command bench generates load for `tools/bench`, through this SDK or through go-redis.
+// Command bench generates load for `tools/bench`, through this SDK or through redis_rate.
 // benches/compare/sdks.py describes the argument and the output.
 package main
 
@@ -14,20 +14,23 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/go-redis/redis_rate/v10"
 	"github.com/redis/go-redis/v9"
 
 	"distributed-rate-limiter/ratelimit"
 )
 
 type options struct {
-	Client          string    `json:"client"`
-	URLs            []string  `json:"urls"`
-	InFlight        int       `json:"in_flight"`
-	Rate            int       `json:"rate"`
-	Keys            int       `json:"keys"`
-	Policy          string    `json:"policy"`
-	RunSeconds      []float64 `json:"run_seconds"`
-	IncrexArguments []any     `json:"increx_arguments"`
+	Client        string    `json:"client"`
+	URLs          []string  `json:"urls"`
+	InFlight      int       `json:"in_flight"`
+	Rate          int       `json:"rate"`
+	Keys          int       `json:"keys"`
+	Policy        string    `json:"policy"`
+	RunSeconds    []float64 `json:"run_seconds"`
+	Permits       int       `json:"permits"`
+	WindowSeconds int       `json:"window_seconds"`
+	Address       string    `json:"address"`
 }
 
 type report struct {
@@ -54,12 +57,13 @@ func main() {
 		return
 	}
 
-	connect := connectSDK
-	if opts.Client == "redis" {
-		connect = connectRedis
+	if opts.Address != "" {
+		serve(opts)
+		return
 	}
-	check := connect(opts)
 
+	connect := map[string]func(options) checkFunc{"sdk": connectSDK, "redis": connectRedis, "web": connectApplication}
+	check := connect[opts.Client](opts)
 	for _, seconds := range opts.RunSeconds {
 		exitOnError(output.Encode(measure(opts, check, seconds)))
 	}
@@ -77,16 +81,20 @@ func connectSDK(opts options) checkFunc {
 }
 
 func connectRedis(opts options) checkFunc {
+	allow := newRedisLimiter(opts)
+	return func(key string) bool { return allow(context.Background(), key) }
+}
+
+func newRedisLimiter(opts options) func(ctx context.Context, key string) bool {
 	config, err := redis.ParseURL(opts.URLs[0])
 	exitOnError(err)
-	client := redis.NewClient(config)
+	limiter := redis_rate.NewLimiter(redis.NewClient(config))
+	limit := redis_rate.Limit{Rate: opts.Permits, Burst: opts.Permits, Period: time.Duration(opts.WindowSeconds) * time.Second}
 
-	return func(key string) bool {
-		command := append([]any{"INCREX", key}, opts.IncrexArguments...)
-		reply, err := client.Do(context.Background(), command...).Int64Slice()
+	return func(ctx context.Context, key string) bool {
+		result, err := limiter.Allow(ctx, key, limit)
 		exitOnError(err)
-		increment := reply[1]
-		return increment == 1
+		return result.Allowed > 0
 	}
 }
 

@@ -1,8 +1,12 @@
-// Generates load for `tools/bench`, through this SDK or through ioredis.
+// Generates load for `tools/bench`, through this SDK or through rate-limiter-flexible.
 // benches/compare/sdks.py describes the argument and the output.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client } from "distributed-rate-limiter";
+import * as forExpress from "distributed-rate-limiter/express";
+import * as forFastify from "distributed-rate-limiter/fastify";
+import express from "express";
+import fastify from "fastify";
 import { Redis } from "ioredis";
 
 const options = JSON.parse(process.argv[2]);
@@ -54,13 +58,45 @@ async function run(check) {
   }
 }
 
-if (options.client === "redis") {
-  const redis = new Redis(options.urls[0]);
-  await run(async (key) => {
-    const [, increment] = await redis.call("INCREX", key, ...options.increx_arguments);
-    return increment === 1;
+/** Returns a function that rejects if its key is denied. */
+async function connectRedis() {
+  // The SDK of another commit, which `tools/bench zones` can measure, may not have this package.
+  const { RateLimiterRedis } = await import("rate-limiter-flexible");
+  const limiter = new RateLimiterRedis({
+    storeClient: new Redis(options.urls[0]),
+    points: options.permits,
+    duration: options.window_seconds,
   });
-  redis.disconnect();
+  return (key) => limiter.consume(key);
+}
+
+const keyOf = (request) => request.headers["x-user"];
+
+async function createMiddleware({ rateLimit }) {
+  if (options.client === "sdk") {
+    return rateLimit(new Client({ endpoints: options.urls }), { policy: "load", key: keyOf });
+  }
+  const consume = await connectRedis();
+  return (request, response, next) => {
+    consume(keyOf(request)).then(
+      () => next(),
+      () => response.status(429).send(),
+    );
+  };
+}
+
+const [host, port] = options.address?.split(":") ?? [];
+if (options.framework === "express") {
+  const app = express();
+  if (options.client !== "none") app.use(await createMiddleware(forExpress));
+  app.get("/", (_req, res) => res.send("ok")).listen(Number(port), host);
+} else if (options.framework === "fastify") {
+  const app = fastify();
+  if (options.client !== "none") app.addHook("onRequest", await createMiddleware(forFastify));
+  await app.get("/", () => "ok").listen({ host, port: Number(port) });
+} else if (options.client === "redis") {
+  await run(await connectRedis());
+  process.exit();
 } else {
   const client = new Client({ endpoints: options.urls });
   await run(async (key) => {
