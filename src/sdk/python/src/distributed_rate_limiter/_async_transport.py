@@ -29,6 +29,26 @@ MIN_GRACE = 0.002
 MAX_GRACE = 0.25
 
 
+class _GraceTimer:
+    """If the loop was blocked beyond `deadline`, leaves time to read a waiting response."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, deadline: float, expire: Callable[[], None]
+    ) -> None:
+        self._timer = loop.call_later(
+            deadline - monotonic(), self._start_grace, loop, deadline, expire
+        )
+
+    def _start_grace(
+        self, loop: asyncio.AbstractEventLoop, deadline: float, expire: Callable[[], None]
+    ) -> None:
+        lateness = monotonic() - deadline
+        self._timer = loop.call_later(min(max(lateness, MIN_GRACE), MAX_GRACE), expire)
+
+    def cancel(self) -> None:
+        self._timer.cancel()
+
+
 class AsyncTransport:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
@@ -199,7 +219,6 @@ class AsyncTransport:
         pooled = self._take_idle(endpoint, max_idle_time) if max_idle_time else None
         connection = pooled
         response = None
-        watcher = None
         try:
             if connection is None:
                 connect_deadline = attempt.connect_deadline()
@@ -208,18 +227,12 @@ class AsyncTransport:
                 enable_keepalive(connection[1].get_extra_info("socket"))
             reader, writer, peer = connection
             slot.record_connection()
-            response_deadline = attempt.deadline + attempt.request.wait_left()
-            async with self._timeout_with_grace(response_deadline) as timeout:
-                if attempt.should_hang_up:
-                    watcher = self.loop.create_task(_watch(timeout, attempt.should_hang_up))
-                writer.write(endpoint.encode(attempt.request, attempt.deadline))
-                parser = ResponseParser(endpoint)
-                while response is None:
-                    response = parser.feed(await reader.read(READ_SIZE))
-                if response.closes_in_outage():
-                    endpoint.address_order.leave(peer)
-                    self._close_idle(endpoint)
-                return response
+            writer.write(endpoint.encode(attempt.request, attempt.deadline))
+            response = await self._receive(reader, attempt)
+            if response.closes_in_outage():
+                endpoint.address_order.leave(peer)
+                self._close_idle(endpoint)
+            return response
         except OSError as error:
             if connection:
                 endpoint.address_order.leave(connection[2])
@@ -227,13 +240,30 @@ class AsyncTransport:
                 self._close_idle(endpoint)
             raise AttemptFailed(error, sent=connection is not None) from error
         finally:
-            if watcher:
-                watcher.cancel()
             idle = self._idle[endpoint]
             if connection and response and response.keep_alive and len(idle) < MAX_CONNECTIONS:
                 await self._keep_idle(endpoint, connection)
             elif connection:
                 connection[1].transport.abort()
+
+    async def _receive(self, reader: asyncio.StreamReader, attempt: Attempt) -> Response:
+        """Times out by failing the reader, which costs much less than `asyncio.timeout`."""
+
+        def expire() -> None:
+            reader.set_exception(TimeoutError())
+
+        timer = _GraceTimer(self.loop, attempt.deadline + attempt.request.wait_left(), expire)
+        should_hang_up = attempt.should_hang_up
+        watcher = self.loop.create_task(_watch(should_hang_up, expire)) if should_hang_up else None
+        try:
+            parser = ResponseParser(attempt.endpoint)
+            while (response := parser.feed(await reader.read(READ_SIZE))) is None:
+                pass
+            return response
+        finally:
+            timer.cancel()
+            if watcher:
+                watcher.cancel()
 
     async def _connect(self, endpoint: Endpoint, deadline: float) -> _Connection:
         tls = endpoint.tls_context()
@@ -274,18 +304,11 @@ class AsyncTransport:
             raise
 
     @asynccontextmanager
-    async def _timeout_with_grace(self, deadline: float) -> AsyncIterator[asyncio.Timeout]:
-        """If the loop was blocked beyond `deadline`, leaves time to read a waiting response."""
-
-        def start_grace() -> None:
-            lateness = monotonic() - deadline
-            if not timeout.expired():
-                timeout.reschedule(self.loop.time() + min(max(lateness, MIN_GRACE), MAX_GRACE))
-
+    async def _timeout_with_grace(self, deadline: float) -> AsyncIterator[None]:
         async with asyncio.timeout(None) as timeout:
-            timer = self.loop.call_later(deadline - monotonic(), start_grace)
+            timer = _GraceTimer(self.loop, deadline, lambda: timeout.reschedule(self.loop.time()))
             try:
-                yield timeout
+                yield
             finally:
                 timer.cancel()
 
@@ -294,7 +317,8 @@ class AsyncTransport:
         while idle:
             (reader, writer, peer), idle_since = idle.pop()
             is_recent = 0 <= time.time() - idle_since < max_idle_time
-            if is_recent and not reader.at_eof() and not writer.is_closing():
+            has_ended = reader.at_eof() or reader.exception() or writer.is_closing()
+            if is_recent and not has_ended:
                 return reader, writer, peer
             writer.transport.abort()
         return None
@@ -306,9 +330,9 @@ class AsyncTransport:
             writer.transport.abort()
 
 
-async def _watch(scope: asyncio.Timeout, should_hang_up: Callable[[], bool]) -> None:
-    """Ends a waiter's timeout early if it should hang up."""
+async def _watch(should_hang_up: Callable[[], bool], hang_up: Callable[[], None]) -> None:
+    """Ends a waiter's attempt early if it should hang up."""
     while True:
         await asyncio.sleep(WATCH_INTERVAL)
-        if should_hang_up() and not scope.expired():
-            scope.reschedule(asyncio.get_running_loop().time())
+        if should_hang_up():
+            return hang_up()
