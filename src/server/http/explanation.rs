@@ -29,8 +29,8 @@ pub struct ExplanationBody {
     pub key: String,
     /// Names the key without revealing it.
     pub key_hash: String,
-    /// Set if the request's text was evidently meant as something else than one key. The other
-    /// fields still describe the key with that very text.
+    /// Set if the text looks like a range, a prefix or another spelling of an address. The other
+    /// fields still describe the key with exactly that text.
     pub looks_like: Option<OtherKeysBody>,
     /// `null` if the counts cannot tell.
     pub next_check: Option<NextCheckBody>,
@@ -53,12 +53,12 @@ pub struct NextCheckBody {
     /// Whether that time only says when to ask again, because the key waits for its reservations, or
     /// its temporary limits end by then.
     pub is_hint: bool,
-    /// Why it would be denied. If it is allowed, this is what only shadow mode keeps from denying it.
+    /// Why it would be denied. If only shadow mode allows it, why it would otherwise be denied.
     #[schemars(with = "Option<CauseSchema>")]
     pub cause: Option<DenialCause>,
 }
 
-/// All that can give a key its limits.
+/// The overrides that can give a key its limits, and which of them does.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "KeySettings")]
 pub struct SettingsBody {

@@ -352,7 +352,7 @@ fn rank(entry: &RosterEntry, members: &Members) -> Rank {
     match entry.status.owner {
         _ if !entry.status.may_hold_replicas() => Rank::Leaving,
         OwnerEligibility::Eligible => Rank::Healthy,
-        OwnerEligibility::Unfit(_) => Rank::Sick,
+        OwnerEligibility::Unfit(_) => Rank::Unfit,
         OwnerEligibility::Stopping | OwnerEligibility::Unknown => Rank::Stopping,
     }
 }

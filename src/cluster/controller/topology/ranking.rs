@@ -23,8 +23,7 @@ use ratelimit_core::types::{NodeId, Replicas};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
     Healthy,
-    /// It has declared itself unfit.
-    Sick,
+    Unfit,
     /// It is drained or leaving, and still votes.
     Leaving,
     /// It is about to be down, for a restart.
@@ -38,7 +37,8 @@ pub(super) struct Candidate {
     pub(super) rank: Rank,
     /// A node without a zone counts as a zone of its own.
     pub(super) zone: Option<String>,
-    /// False if it is leaving or has been replaced. It can then only keep those that it has.
+    /// False if it is leaving, or if the cluster has stopped waiting for it. It can then only keep
+    /// the replicas that it has.
     pub(super) takes_replicas: bool,
 }
 
@@ -151,7 +151,7 @@ mod tests {
     fn ranking(letters: &str, zones: &str) -> Ranking {
         let candidate = |(index, letter): (usize, u8)| {
             let rank = match letter {
-                b'S' => Rank::Sick,
+                b'S' => Rank::Unfit,
                 b'L' | b'M' => Rank::Leaving,
                 b'D' | b'E' => Rank::Down,
                 _ => Rank::Healthy,
