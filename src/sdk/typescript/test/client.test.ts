@@ -137,7 +137,7 @@ describe("batching", () => {
 });
 
 for (const [transport, options] of [
-  ["undici", {}],
+  ["node:http", {}],
   ["fetch", { fetch }],
 ] as const) {
   describe(`over ${transport}`, () => {

@@ -401,7 +401,7 @@ const [first, second] = await Promise.all([startCluster(), startCluster()]);
 after(() => Promise.all([first.stop(), second.stop()]));
 
 for (const [transport, options, cluster] of [
-  ["undici", {}, first],
+  ["node:http", {}, first],
   ["fetch", { fetch }, second],
 ] as const) {
   describe(`conformance over ${transport}`, () => {

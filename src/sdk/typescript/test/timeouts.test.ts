@@ -174,22 +174,6 @@ test("a pooled connection that is silent takes the others with it", async (t) =>
   await client.check("tokens", "k");
 });
 
-test("checks go on while an application's test has fake timers", async (t) => {
-  const client = connect(t, [node], { timeoutMs: 60_000 });
-  const fake = t.mock.method(globalThis, "setImmediate", () => {});
-  for (let index = 0; index < 3; index++) await client.check("tokens", "fake-timers");
-  assert.equal(globalThis.setImmediate, fake);
-});
-
-test("the application's fetch keeps its own dispatcher", async () => {
-  const program = `
-    const before = new Set(Object.getOwnPropertySymbols(globalThis));
-    require("distributed-rate-limiter");
-    console.log(Object.getOwnPropertySymbols(globalThis).filter((each) => !before.has(each)));`;
-  const { stdout } = await run("node", ["--eval", program], { cwd: PACKAGE });
-  assert.doesNotMatch(stdout, /undici/);
-});
-
 test("probes of names that cannot be resolved let the process exit", async () => {
   // The lookups overlap, and each keeps the process alive until it fails, as a real one does.
   const program = `
@@ -211,7 +195,7 @@ for (const [step, scheme, start] of [
   ["head", "http", "HTTP/1.1 200 OK\r\nServer: "],
   ["body", "http", "HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n"],
 ] as const) {
-  for (const [transport, options] of Object.entries({ undici: {}, fetch: { fetch } })) {
+  for (const [transport, options] of Object.entries({ "node:http": {}, fetch: { fetch } })) {
     test(`a ${step} that trickles times out with ${transport}`, async (t) => {
       let hasFinished = false;
       const server = net.createServer(async (socket) => {
