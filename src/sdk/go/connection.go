@@ -20,6 +20,7 @@ type connection struct {
 	socket net.Conn
 	stream net.Conn         // the socket, or TLS on top of it
 	unread io.LimitedReader // bounds a response's head too
+	output trackingWriter   // tells whether any of the latest request was sent
 	reader *bufio.Reader
 	writer *bufio.Writer
 
@@ -29,10 +30,22 @@ type connection struct {
 	wasIdle bool
 }
 
+type trackingWriter struct {
+	stream     io.Writer
+	hasWritten bool
+}
+
+func (w *trackingWriter) Write(data []byte) (int, error) {
+	n, err := w.stream.Write(data)
+	w.hasWritten = w.hasWritten || n > 0
+	return n, err
+}
+
 func newConnection(socket, stream net.Conn) *connection {
-	c := &connection{socket: socket, stream: stream, writer: bufio.NewWriter(stream), usedAt: time.Now().Round(0)}
+	c := &connection{socket: socket, stream: stream, output: trackingWriter{stream: stream}, usedAt: time.Now().Round(0)}
 	c.unread = io.LimitedReader{R: stream, N: maxResponseBytes}
 	c.reader = bufio.NewReader(&c.unread)
+	c.writer = bufio.NewWriter(&c.output)
 	return c
 }
 
@@ -40,6 +53,7 @@ func newConnection(socket, stream net.Conn) *connection {
 // unless that is reusable.
 func (c *connection) exchange(ctx context.Context, req *http.Request) (resp *http.Response, body []byte, isReusable bool, err error) {
 	c.usedAt = time.Now().Round(0)
+	c.output.hasWritten = false
 	stopWatching := context.AfterFunc(ctx, c.close)
 
 	// If the node has hung up, reading may reveal why: a rejected certificate, for example.
@@ -85,7 +99,8 @@ func (c *connection) isOpen() bool {
 	c.stream.SetReadDeadline(time.Now().Add(time.Millisecond))
 	_, err := c.reader.Peek(1)
 	c.stream.SetReadDeadline(time.Time{})
-	return errors.Is(err, os.ErrDeadlineExceeded) && c.isQuiet()
+	// On a busy machine, the deadline can pass before the read has looked at the socket.
+	return errors.Is(err, os.ErrDeadlineExceeded) && (!canPeek || c.isQuiet())
 }
 
 // close does not take leave in TLS, which could block.

@@ -4,6 +4,8 @@ package ratelimit
 
 import "syscall"
 
+const canPeek = true
+
 // isQuiet reports whether nothing waits to be read, not even the end of the stream.
 func (c *connection) isQuiet() bool {
 	socket, ok := c.socket.(syscall.Conn)

@@ -34,6 +34,7 @@ type endpoint struct {
 	batcher  batcher
 
 	calls     *pool
+	fresh     *pool // serves calls that cannot be resent
 	unbounded *pool // serves waiters and probes
 	addresses *addressOrder
 
@@ -46,8 +47,9 @@ type endpoint struct {
 func newEndpoint(lifetime context.Context, url string, dialer *dialer, cfg config) *endpoint {
 	e := &endpoint{url: url, token: cfg.token, lifetime: lifetime, addresses: &dialer.order}
 	target := newTarget(url, cfg.tls)
-	e.calls = newPool(lifetime, dialer, target, maxConnections)
-	e.unbounded = newPool(lifetime, dialer, target, unlimitedDials)
+	e.calls = newPool(lifetime, dialer, target, maxConnections, maxIdleTime)
+	e.fresh = newPool(lifetime, dialer, target, maxConnections, maxTrustedIdleTime)
+	e.unbounded = newPool(lifetime, dialer, target, unlimitedDials, maxIdleTime)
 	e.ordinary.maxInFlight = maxOrdinaryRequests
 	e.urgent.maxInFlight = maxUrgentRequests
 	e.connecting.maxInFlight = maxConnectingWaiters
@@ -215,13 +217,13 @@ func (e *endpoint) roundTrip(ctx context.Context, r request, deadline time.Time)
 	if err != nil {
 		return nil, invalid("bad-request", "%v", err)
 	}
-	pool, maxIdle := e.calls, maxIdleTime
+	pool := e.calls
 	if r.isWaiter() || r.isProbe {
 		pool = e.unbounded
 	} else if r.atMostOnce {
-		maxIdle = maxTrustedIdleTime
+		pool = e.fresh
 	}
-	conn, err := pool.take(ctx, maxIdle)
+	conn, err := pool.take(ctx)
 	if err != nil {
 		if !r.isProbe { // A probe on an old connection would keep closing the breaker.
 			e.unbounded.closeIdle()
@@ -241,7 +243,10 @@ func (e *endpoint) roundTrip(ctx context.Context, r request, deadline time.Time)
 				pool.closeIdle()
 			}
 		}
-		return nil, e.networkError(ctx, err, true)
+		if conn.wasIdle && !conn.output.hasWritten && ctx.Err() == nil {
+			return e.roundTrip(ctx, r, deadline) // A stale connection is no reason to back off.
+		}
+		return nil, e.networkError(ctx, err, conn.output.hasWritten)
 	case isReusable:
 		pool.put(conn)
 	case resp.Close && (resp.StatusCode == http.StatusServiceUnavailable || outagePattern.Match(body)):

@@ -304,16 +304,18 @@ func TestConnectionThatTheNodeClosedWhileIdleIsNotUsed(t *testing.T) {
 				_, err := client.Usage(t.Context(), "p", "k")
 				check(t, err)
 			}
+			_, err := client.Charge(t.Context(), "p", "k") // Charges have connections of their own.
+			check(t, err)
 			server.CloseClientConnections()
 
 			// A charge is never resent, so it would fail on the old connection.
-			_, err := client.Charge(t.Context(), "p", "k")
+			_, err = client.Charge(t.Context(), "p", "k")
 			check(t, err)
 			connections := 0
 			for range peers.Range {
 				connections++
 			}
-			equal(t, "connections", connections, 2)
+			equal(t, "connections", connections, 3)
 		})
 	}
 }

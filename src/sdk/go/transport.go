@@ -58,6 +58,7 @@ func (t *transport) close() {
 	t.stop()
 	for _, e := range t.balancer.endpoints {
 		e.calls.closeIdle()
+		e.fresh.closeIdle()
 		e.unbounded.closeIdle()
 	}
 }
