@@ -150,6 +150,8 @@ fn operations() -> Vec<(Right, Vec<Call>)> {
             Http("POST /v1/check", CHECKS),
             Http("HEAD /v1/check/api?key=k", ""),
             Http("POST /v1/check/api", r#"{"key": "k"}"#),
+            Http("GET /v1/forward-auth/policy=api&key_from=client-address&trusted_proxies=0", ""),
+            Http("HEAD /v1/forward-auth/policy=api&key_from=client-address&trusted_proxies=0", ""),
             Http("POST /v1/batch", r#"{"requests": [{"checks": [{"policy": "api", "key": "k"}]}]}"#),
             Http("POST /v1/charge", CHECKS),
             Envoy,
@@ -529,10 +531,13 @@ impl RealNode {
     async fn http(&self, credential: Credential, start: &str, body: &str) -> (u16, String) {
         let format = if body == POLICIES { "toml" } else { "json" };
         let mut head = vec![
-            format!("{start} HTTP/1.1\r\nHost: h\r\nIf-Match: *\r\nConnection: close"),
+            format!("{start} HTTP/1.1\r\nHost: h\r\nConnection: close"),
             format!("Content-Type: application/{format}"),
             format!("Content-Length: {}", body.len()),
         ];
+        if start == "PUT /v1/policies" {
+            head.push("If-Match: *".to_owned());
+        }
         head.extend(
             credential
                 .token()

@@ -229,7 +229,10 @@ async fn statuses_and_problems_of_a_real_node_are_documented() {
     let node = TestNode::start("policy.api.limits = [\"4/hour\", \"9/day\"]");
     let document = node.send("GET /openapi.json", &[]).await.json();
     let send = async |path: &str, start: &str, body: Value, status: u16| {
-        let head = format!("{JSON}\r\n{ADMIN}\r\nIf-Match: *");
+        let mut head = format!("{JSON}\r\n{ADMIN}");
+        if start == "PUT /v1/policies" {
+            head += "\r\nIf-Match: *";
+        }
         let reply = node
             .request(&with_body(start, &head, &body.to_string()))
             .await;
