@@ -64,11 +64,10 @@ impl TestNode {
     /// Returns the response's status.
     fn http(&self, token: &str, start: &str, body: &str) -> u16 {
         let authorization = format!("Authorization: Bearer {token}");
-        let headers = [
-            &authorization,
-            "Content-Type: application/json",
-            "If-Match: *",
-        ];
+        let mut headers = vec![authorization.as_str(), "Content-Type: application/json"];
+        if start.starts_with("PUT /v1/policies") {
+            headers.push("If-Match: *");
+        }
         send(self.listener("serving HTTP"), start, &headers, body).status
     }
 

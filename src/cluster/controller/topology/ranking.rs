@@ -191,7 +191,7 @@ mod tests {
     }
 
     fn three_of(letters: &str) -> impl Strategy<Value = Replicas> + use<> {
-        let chosen = subsequence(Vec::from_iter(letters.chars()), 3).prop_shuffle();
+        let chosen = subsequence(letters.chars().collect::<Vec<_>>(), 3).prop_shuffle();
         chosen.prop_map(|letters| nodes(&String::from_iter(letters)))
     }
 
