@@ -47,12 +47,16 @@ impl Rebalancer {
 
     /// The slots of `owner` whose [next owner](RoleContext::next_owner) is this node.
     fn wanted_from(&self, cx: &RoleContext, owner: NodeId) -> SlotSet {
-        let owned = cx.slots().owned_by(owner);
-        if !cx.unavailable().contains(&owner) {
-            return owned & &self.assigned;
+        let table = cx.slots();
+        let owned = table.owned_by(owner);
+        let mut wanted = owned & &self.assigned;
+        // This runs in every scan, so the sets first narrow down where this node could stand in.
+        if cx.unavailable().contains(&owner) && cx.is_healthy(cx.me()) {
+            let candidates = &(owned & table.misplaced()) & table.voting();
+            let is_next = |&slot: &Slot| cx.next_owner(slot) == Some(cx.me());
+            wanted.extend(candidates.iter().filter(is_next));
         }
-        let is_next = |&slot: &Slot| cx.next_owner(slot) == Some(cx.me());
-        owned.iter().filter(is_next).collect()
+        wanted
     }
 
     /// The hand-offs from `owner` that are ready to start.
