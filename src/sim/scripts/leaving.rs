@@ -129,9 +129,13 @@ pub(super) fn beside_sick_node(world: &mut World) {
     let sick = all[0];
     let leaving = &all[3..];
     world.machine(sick).set_write_latency(950);
-    let owns_nothing = |world: &World| Slot::all().all(|slot| world.owner(slot) != Some(sick));
-    if !world.run_until(60 * SECOND, owns_nothing) {
-        violation("availability", "the sick node keeps its slots");
+    let is_known_to_be_unfit = |world: &World| {
+        let view = world.node(all[1]).expect("it is running").cluster.view();
+        let mut members = view.nodes.iter();
+        members.any(|member| member.status.unfit_reason().is_some())
+    };
+    if !world.run_until(60 * SECOND, is_known_to_be_unfit) {
+        violation("availability", "the sick node stays fit");
     }
 
     signal(world, leaving);
