@@ -89,8 +89,8 @@ pub(crate) fn relay_falls_behind() {
     let builder = client_through(&world, ENTRY);
     expect_one_round_trip(&mut world, "before the cut".to_owned(), builder.clone());
 
-    let neighbours = world.neighbours(RELAY);
-    let owner = *neighbours.first().expect("the relay has replicas");
+    let key = relayed_keys(&world).pop().expect("the relay has replicas");
+    let owner = world.owner(world.slot_of(&key)).expect("no machine is lost");
     disconnect(&world, RELAY, &[owner]);
     world.run_for(SECOND);
     let during_cut = builder.clone();
@@ -117,12 +117,7 @@ pub(crate) fn lossy_relay_link(peer: MachineId) {
     } else {
         client_through(&world, ENTRY)
     };
-    let relay = world.node_id(RELAY).expect("the node has started");
-    let is_relayed = |key: &String| {
-        let slot = world.chosen(world.slot_of(key));
-        slot.is_some_and(|slot| slot.replicas.contains(relay) && slot.owner != relay)
-    };
-    let keys: Vec<_> = (0..KEYS).map(windows::key).filter(is_relayed).collect();
+    let keys = relayed_keys(&world);
 
     let network = world.network().clone();
     world.run_task(async move {
@@ -146,6 +141,16 @@ pub(crate) fn lossy_relay_link(peer: MachineId) {
         let slowest = slowest_grant(&client, "process", Load::Pipelined).await;
         expect_within("after the loss", slowest, &ONE_ROUND_TRIP);
     });
+}
+
+/// The checked keys of which the relay has a replica, but which another node owns.
+fn relayed_keys(world: &World) -> Vec<String> {
+    let relay = world.node_id(RELAY).expect("the node has started");
+    let is_relayed = |key: &String| {
+        let slot = world.chosen(world.slot_of(key));
+        slot.is_some_and(|slot| slot.replicas.contains(relay) && slot.owner != relay)
+    };
+    (0..KEYS).map(windows::key).filter(is_relayed).collect()
 }
 
 /// Checks `keys` in turn for `span`. A check that is not granted has the latency [`Millis::MAX`].

@@ -297,7 +297,7 @@ mod zones {
     seeds! {
         "--scenario lossy-relay-link --slots 64";
         relay_loses_packets_of_a_node: 0,
-        relay_loses_packets_of_a_client: 1,
+        relay_loses_packets_of_a_client: 4,
         relay_loses_packets_of_an_owner: 2,
     }
 }
