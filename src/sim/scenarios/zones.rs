@@ -90,7 +90,9 @@ pub(crate) fn relay_falls_behind() {
     expect_one_round_trip(&mut world, "before the cut".to_owned(), builder.clone());
 
     let key = relayed_keys(&world).pop().expect("the relay has replicas");
-    let owner = world.owner(world.slot_of(&key)).expect("no machine is lost");
+    let owner = world
+        .owner(world.slot_of(&key))
+        .expect("no machine is lost");
     disconnect(&world, RELAY, &[owner]);
     world.run_for(SECOND);
     let during_cut = builder.clone();
