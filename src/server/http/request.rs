@@ -11,6 +11,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use ratelimit_core::policy::{
     LimitError, LimitKind, Limits, OverrideLayer, RawLimit, refuse_hash_as_text,
 };
+use ratelimit_core::protocol::client::Namespace;
 use ratelimit_core::protocol::object::Object;
 use ratelimit_core::types::{BY_HASH, HumanDuration};
 use strum::{IntoStaticStr, VariantArray};
@@ -203,6 +204,20 @@ impl<'a> QueryParams<'a> {
 
     pub(super) fn inline_limits(&self) -> Result<Option<Vec<RawLimit>>, ApiError> {
         self.limit.as_deref().map(parse_inline_limits).transpose()
+    }
+}
+
+/// Splits `POLICY/KEY` or `POLICY`, without decoding it.
+///
+/// A proxy may have decoded the slash in the full name of an inline limit, such as `http%2Flogin`.
+/// If the query has the key, that slash therefore belongs to the policy.
+pub(super) fn split_policy<'a>(path: &'a str, query: Option<&str>) -> (&'a str, Option<&'a str>) {
+    let is_key = |pair: &str| pair.starts_with("key=") || pair.starts_with("key_hash=");
+    let is_key_in_query = query.is_some_and(|query| query.split('&').any(is_key));
+    match path.split_once('/') {
+        Some(_) if is_key_in_query && Namespace::split(path).is_some() => (path, None),
+        Some((policy, key)) => (policy, Some(key)),
+        None => (path, None),
     }
 }
 

@@ -20,7 +20,7 @@ use crate::http::bodies::{MAX_USAGE, PauseBody, PausedBody, SetUsageBody};
 use crate::http::json::UsageBody;
 use crate::http::openapi::{INVALID_CHECK, KeyLocation, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
-use crate::http::request::{Param, decode_path, parse_key};
+use crate::http::request::{Param, decode_path, parse_key, split_policy};
 use crate::http::response::json;
 use crate::http::routes::Routes;
 
@@ -52,10 +52,10 @@ impl<'a> KeyRequest<'a> {
         params: &[Param],
         permission: fn(&str) -> Permission<'_>,
     ) -> Result<Self, ApiError> {
-        let mut segments = path.splitn(2, '/');
-        let mut policy = decode_path(segments.next().unwrap_or_default())?;
+        let (policy, key) = split_policy(path, request.uri.query());
+        let mut policy = decode_path(policy)?;
         request.caller.authorize(permission(&policy))?;
-        let (key, query) = parse_key(&mut policy, segments.next(), request.uri.query(), params)?;
+        let (key, query) = parse_key(&mut policy, key, request.uri.query(), params)?;
         // Not every caller may name a key by its hash.
         request.caller.authorize(permission(&policy))?;
         Ok(Self {

@@ -20,7 +20,7 @@ use crate::http::api::without_namespace;
 use crate::http::json::CauseSchema;
 use crate::http::openapi::{KeyLocation, RestOperation as _, policy_parameter};
 use crate::http::problem::{ApiError, Problem};
-use crate::http::request::{Param, QueryParams, decode_path, parse_key};
+use crate::http::request::{Param, QueryParams, decode_path, parse_key, split_policy};
 use crate::http::response::json;
 use crate::http::routes::Routes;
 
@@ -37,11 +37,11 @@ async fn denials(
     caller: Caller,
 ) -> Result<Response, ApiError> {
     let path = uri.path().strip_prefix(PATH).unwrap_or_default();
-    let mut segments = path.splitn(2, '/');
-    let policy = decode_path(segments.next().unwrap_or_default())?;
+    let (policy, key) = split_policy(path, uri.query());
+    let policy = decode_path(policy)?;
     caller.authorize(Permission::View(without_namespace(&policy)))?;
     let mut full_name = policy.clone();
-    let (key, _) = parse_key(&mut full_name, segments.next(), uri.query(), PARAMS)?;
+    let (key, _) = parse_key(&mut full_name, key, uri.query(), PARAMS)?;
 
     let replies = monitor
         .ask_all(|| call::admin::denials(&full_name, &key))
