@@ -17,8 +17,9 @@ use ratelimit_core::types::{Backoff, MonoTime};
 use ratelimit_engine::{CheckMode, CheckResult, CommitBarrier, PendingDecision};
 
 use super::backend::Backend;
+use super::gate::blame_hot_key;
 use super::shedding::Refusal;
-use super::{Dispatcher, blame_hot_key, poll_once};
+use super::{Dispatcher, poll_once};
 use crate::admission::{Admission, Permit};
 
 /// How long a check on a stream waits for others of its batch or request once it is ready. They may
@@ -73,7 +74,7 @@ impl CheckBatch {
         terms: impl Fn(usize) -> CheckTerms,
     ) -> Self {
         let mut decisions = Vec::with_capacity(checks.len());
-        let refusals = dispatcher.shed(checks, &terms);
+        let refusals = dispatcher.gate().shed(checks, &terms);
         let backend = dispatcher.backend();
         let unfinished = if refusals.is_empty() {
             backend.decide_locally(checks, mode, &mut decisions)
@@ -279,7 +280,7 @@ fn defer(
     let entries: Vec<_> = std::iter::zip(indices, checks)
         .map(|(index, check)| BatchEntry {
             index,
-            is_hot: dispatcher.is_hot(check.request),
+            is_hot: dispatcher.gate().is_hot(check.request),
         })
         .collect();
     if dispatcher.admission().can_defer(checks.len()) {
@@ -290,7 +291,9 @@ fn defer(
     let timeout = timeouts.min().unwrap_or_default();
     let dispatcher = dispatcher.clone();
     let once_admitted = async move {
-        let admitted = dispatcher.admit(Admission::can_defer, entries.len(), timeout);
+        let admitted = dispatcher
+            .gate()
+            .admit(Admission::can_defer, entries.len(), timeout);
         match admitted.await {
             Ok(_) => DeferredResults {
                 results: Vec::new(),

@@ -15,8 +15,10 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::containment::Contained;
 use ratelimit_core::types::{MonoTime, Role};
 
+use super::Dispatcher;
 use super::activity::CallerOutcome;
-use super::{Dispatcher, blame_hot_key, new_check};
+use super::gate::{blame_hot_key, new_check};
+use super::recorder::InFlightCall;
 use crate::admission::Admission;
 use crate::auth::Permission;
 
@@ -52,7 +54,9 @@ fn admit_new_check(
     let Some(check) = new_check(command).filter(|_| !has_begun) else {
         return Ok(());
     };
-    dispatcher.offer_call(slice::from_ref(check), timeout)
+    dispatcher
+        .gate()
+        .offer_call(slice::from_ref(check), timeout)
 }
 
 /// Answers a command with an error if its `task` panics.
@@ -70,14 +74,16 @@ fn execute(
     arrived: MonoTime,
     timeout: Duration,
 ) -> BoxedTask<ResponseBody> {
-    let policies = dispatcher.policies_to_count(command.claimed_check());
-    let is_hot = new_check(command).is_some_and(|check| dispatcher.is_hot(check));
+    let policies = dispatcher
+        .recorder()
+        .policies_to_count(command.claimed_check());
+    let is_hot = new_check(command).is_some_and(|check| dispatcher.gate().is_hot(check));
     let pending = dispatcher
         .backend()
         .command(command, timeout, dispatcher.hop());
     Box::pin(async move {
         let is_long_poll = matches!(pending, CommandResponse::LongPoll(_));
-        let call = dispatcher.start_call(policies);
+        let call = InFlightCall::start(&dispatcher, policies);
         let response = match finish(&dispatcher, pending, timeout).await {
             ResponseBody::Failed(error) => ResponseBody::Failed(blame_hot_key(error, is_hot)),
             response => response,
@@ -102,12 +108,12 @@ fn start_waiter(
     timeout: Duration,
 ) -> BoxedTask<ResponseBody> {
     // Only the node that the client is connected to knows whose bound the waiter counts towards.
-    if let Some(origin) = &dispatcher.origin
-        && origin.hop == Hop::Client
+    if let Some(caller) = dispatcher.origin.caller()
+        && dispatcher.hop() == Hop::Client
     {
-        waiter.caller = Some(origin.caller.id());
+        waiter.caller = Some(caller.id());
     }
-    let policies = dispatcher.policies_to_count([&waiter.check]);
+    let policies = dispatcher.recorder().policies_to_count([&waiter.check]);
     let command = RequestBody::Wait {
         request: waiter,
         context,
@@ -118,7 +124,7 @@ fn start_waiter(
     Box::pin(async move {
         let response = finish(&dispatcher, pending, timeout).await;
         let outcome = CallerOutcome::of_waiter(&response);
-        dispatcher.record([(&policies, [outcome])], None);
+        dispatcher.recorder().record([(&policies, [outcome])], None);
         response
     })
 }
@@ -134,7 +140,7 @@ fn start_change(
     timeout: Duration,
 ) -> BoxedTask<ResponseBody> {
     let permission = |protocol| Permission::for_command(change, protocol);
-    let mut actor = match dispatcher.authorized_actor(permission) {
+    let mut actor = match dispatcher.origin.authorized_actor(permission) {
         Ok(actor) => actor,
         Err(error) => return failed(error),
     };
@@ -214,7 +220,11 @@ async fn finish(
             response.release(dispatcher.backend().grants())
         }
         CommandResponse::Deferred(task) => {
-            if let Err(error) = dispatcher.admit(Admission::can_defer, 1, timeout).await {
+            if let Err(error) = dispatcher
+                .gate()
+                .admit(Admission::can_defer, 1, timeout)
+                .await
+            {
                 return ResponseBody::Failed(error);
             }
             let _permit = dispatcher.admission().track_deferred(1);
@@ -222,7 +232,7 @@ async fn finish(
         }
         // It takes no permit, because idle clients would otherwise use up the node's capacity.
         CommandResponse::LongPoll(task) => {
-            let shutdown = pin!(dispatcher.shutdown_signal().triggered());
+            let shutdown = pin!(dispatcher.lifecycle().shutdown_signal().triggered());
             // Not `tokio::select!`, which polls no branch once the task has used up its budget. A
             // later waiter of the same stream could then reach the queue first.
             match select(shutdown, task).await {

@@ -128,7 +128,7 @@ pub(crate) async fn serve<F: TcpFrontend>(
             }
         };
         let Some(mut permit) = dispatcher.admission().admit_tcp(peer.ip()) else {
-            dispatcher.record_overload();
+            dispatcher.recorder().record_overload();
             if let Some(refusal) = frontend.refusal() {
                 refuse(stream, refusal);
             }
@@ -164,7 +164,7 @@ pub(crate) async fn serve<F: TcpFrontend>(
             tokio::select! {
                 biased;
                 () = permit.wait_until_shed() => {
-                    dispatcher.record_overload();
+                    dispatcher.recorder().record_overload();
                     tracing::debug!(
                         address = %peer,
                         protocol,

@@ -107,7 +107,7 @@ pub(super) async fn read_message<T>(
 ) -> Result<T, Status> {
     let message = stream.message().await.inspect_err(|status| {
         if status.code() == Code::ResourceExhausted {
-            dispatcher.record_overload();
+            dispatcher.recorder().record_overload();
         }
     })?;
     message.ok_or_else(|| Status::invalid_argument("the call has no message"))

@@ -263,7 +263,7 @@ impl HyperServer {
     #[cold]
     fn record_unreadable(&self, address: IpAddr) {
         self.counters.record_parse_error();
-        self.dispatcher.activity().record_unreadable();
+        self.dispatcher.recorder().activity().record_unreadable();
         let now = Duration::from_nanos(self.dispatcher.now().as_ns());
         if let Some(suppressed) = self.unreadable_log.lock().check(now) {
             tracing::warn!(
@@ -401,7 +401,8 @@ impl RequestHandler {
         let is_spent = self.activity.preauth.needs_token()
             && self.activity.input.lock().needs_new_connection();
         // Admins, the console and probes want this very node, above all when it is in trouble.
-        let prefers_another_node = is_check && self.dispatcher.should_reconnect(self.opened_at);
+        let prefers_another_node =
+            is_check && self.dispatcher.lifecycle().should_reconnect(self.opened_at);
         is_spent || prefers_another_node || self.expiry.has_passed()
     }
 

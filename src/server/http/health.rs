@@ -97,8 +97,14 @@ impl StatusProbe {
         let dispatcher = self.dispatcher.clone();
         // Spawned, so that the query completes for the other callers even if this one is cancelled.
         let query = tokio::spawn(async move {
-            let status = dispatcher.call_node(call::admin::node_status()).await;
-            let ring = dispatcher.call_node(call::admin::ring_status()).await;
+            let status = dispatcher
+                .admin()
+                .call_node(call::admin::node_status())
+                .await;
+            let ring = dispatcher
+                .admin()
+                .call_node(call::admin::ring_status())
+                .await;
             let snapshot = Arc::new(StatusSnapshot {
                 status: status.ok().map(Box::new),
                 ring: ring.unwrap_or_default(),

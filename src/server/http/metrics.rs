@@ -145,7 +145,7 @@ fn write_process(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMet
 
 #[rustfmt::skip]
 fn write_outcomes(out: &mut MetricWriter<'_>, dispatcher: &Dispatcher) -> fmt::Result {
-    let mut totals = dispatcher.policies(|active| dispatcher.activity().totals(active));
+    let mut totals = dispatcher.policies(|active| dispatcher.recorder().activity().totals(active));
     // Every reason has a series from the start, but not for each of thousands of policies.
     let unknown = totals.entry(UNKNOWN_POLICIES_LABEL.to_owned()).or_default();
     for &reason in FailureReason::VARIANTS.iter().filter(|&&it| it != FailureReason::Unknown) {
@@ -413,7 +413,7 @@ fn write_latencies(out: &mut MetricWriter<'_>, dispatcher: &Dispatcher) -> fmt::
         let labels = [("protocol", protocol)];
         encode_durations(
             metric.encode_family(&labels)?,
-            &dispatcher.activity().latencies(frontend),
+            &dispatcher.recorder().activity().latencies(frontend),
             1,
         )?;
     }

@@ -271,7 +271,7 @@ impl HttpFrontend {
     /// Builds the HTTP routes, and the state that the gRPC services share with them.
     fn routes(&self, api: &Arc<RestApi>, dispatcher: &Dispatcher) -> (Routes, GrpcSetup) {
         let probe = StatusProbe::new(dispatcher.clone());
-        let readiness = Readiness::new(probe.clone(), dispatcher.shutdown_signal());
+        let readiness = Readiness::new(probe.clone(), dispatcher.lifecycle().shutdown_signal());
         let envoy = Arc::<EnvoyCounters>::default();
         let grpc_setup = GrpcSetup {
             ready: readiness.clone().watch(),

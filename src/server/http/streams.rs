@@ -66,7 +66,7 @@ impl StreamLimiter {
         let permit = if self.identify(request, from).is_some() {
             let permit = self.quota.try_acquire(from, bytes);
             if permit.is_none() && has_checks_or_descriptors(request.uri().path()) {
-                self.dispatcher.record_unread();
+                self.dispatcher.recorder().record_unread();
             }
             permit?
         } else {
@@ -77,7 +77,7 @@ impl StreamLimiter {
 
     /// Responds to a request that was not admitted.
     pub(super) async fn refuse(&self, path: &str) -> Response {
-        self.dispatcher.record_overload();
+        self.dispatcher.recorder().record_overload();
         let for_envoy = Box::pin(refuse_as_overloaded(path)).await;
         for_envoy.unwrap_or_else(|| ApiError::from(OVERLOADED).into_response())
     }

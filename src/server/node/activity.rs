@@ -16,12 +16,12 @@ use crate::Dispatcher;
 
 /// Runs until the server shuts down. Each sample visits only the policies that have had checks.
 pub(super) async fn sample_activity(backend: Arc<NodeBackend>, dispatcher: Dispatcher) {
-    let mut shutdown = pin!(dispatcher.shutdown_signal().triggered());
+    let mut shutdown = pin!(dispatcher.lifecycle().shutdown_signal().triggered());
     let mut throttle = LogThrottle::default();
     let mut start = clock::mono_now();
     while timeout(SAMPLE_INTERVAL, &mut shutdown).await.is_err() {
         let end = clock::mono_now();
-        let sample = dispatcher.take_activity();
+        let sample = dispatcher.recorder().take_activity();
         log_unknown_policies(&sample, &mut throttle, end);
         let admin = backend.admin_api();
         admin.enter(|admin| admin.activity().push(start, end, sample));

@@ -51,7 +51,7 @@ impl FallbackWorker {
         on_stalled: impl Fn() + Send + Sync + 'static,
     ) -> std::io::Result<Self> {
         let (stop, stopped) = oneshot::channel();
-        let shutdown = dispatcher.shutdown_signal().triggered();
+        let shutdown = dispatcher.lifecycle().shutdown_signal().triggered();
         let serve = serve_while_slow(
             Arc::clone(backend),
             dispatcher.clone(),

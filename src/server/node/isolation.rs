@@ -16,16 +16,19 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the server shuts down.
 pub(super) async fn watch_isolation(backend: Arc<NodeBackend>, dispatcher: Dispatcher) {
-    let mut shutdown = pin!(dispatcher.shutdown_signal().triggered());
+    let mut shutdown = pin!(dispatcher.lifecycle().shutdown_signal().triggered());
     while timeout(POLL_INTERVAL, &mut shutdown).await.is_err() {
         // Describing the ring visits every slot, which a healthy cluster is spared.
         let is_isolated = backend.has_down_peer() && is_isolated(&dispatcher).await;
-        dispatcher.set_isolated(is_isolated);
+        dispatcher.lifecycle().set_isolated(is_isolated);
     }
 }
 
 /// Applies the rule of `/readyz`, so that callers leave only a node that load balancers avoid.
 async fn is_isolated(dispatcher: &Dispatcher) -> bool {
-    let ring = dispatcher.call_node(call::admin::ring_status()).await;
+    let ring = dispatcher
+        .admin()
+        .call_node(call::admin::ring_status())
+        .await;
     ring.is_ok_and(|ring| isolated(&ring).is_some())
 }

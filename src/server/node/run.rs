@@ -398,7 +398,7 @@ impl Node {
             tokio::time::sleep(grace.saturating_sub(clock::mono_now().since(started))).await;
         }
         self.controller.announce_leave().await;
-        self.dispatcher.shutdown(grace_period);
+        self.dispatcher.lifecycle().shutdown(grace_period);
         self.workers.join().await;
         self.controller.stop().await;
         self.maintenance.stop();
@@ -425,7 +425,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        self.dispatcher.shutdown(Duration::ZERO);
+        self.dispatcher.lifecycle().shutdown(Duration::ZERO);
     }
 }
 

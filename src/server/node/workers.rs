@@ -152,7 +152,7 @@ impl Assignment {
         let tcp = self
             .listeners
             .into_iter()
-            .map(|serve| serve(dispatcher.clone(), dispatcher.shutdown_signal()));
+            .map(|serve| serve(dispatcher.clone(), dispatcher.lifecycle().shutdown_signal()));
         let quic = self.quic.serve(self.endpoint, self.revocations);
         let (endpoint, _) = join(quic, join_all(tcp)).await;
         self.backend.close_thread_connections();

@@ -145,14 +145,18 @@ impl RequestBatch<'_> {
             BatchedBody::Check(range) => {
                 let policies = self
                     .dispatcher
+                    .recorder()
                     .policies_to_count(&checks.checks[range.clone()]);
                 (checks, range, policies)
             }
             BatchedBody::Peek(range) => (peeks, range, CheckPolicies::default()),
             BatchedBody::Command(command) => {
                 if let Err(error) = self.start_command(id, &command, timeout, in_flight) {
-                    let policies = self.dispatcher.policies_to_count(command.claimed_check());
-                    let error = self.dispatcher.refusal_of_command(&command, error);
+                    let policies = self
+                        .dispatcher
+                        .recorder()
+                        .policies_to_count(command.claimed_check());
+                    let error = self.dispatcher.gate().refusal_of_command(&command, error);
                     self.reject(id, &policies, error);
                 }
                 return Ok(());
@@ -233,8 +237,8 @@ impl RequestBatch<'_> {
 
     /// The error for a request whose deadline has passed before it was read.
     fn too_late(&self) -> WireError {
-        if self.dispatcher.is_overloaded() {
-            self.dispatcher.reject_overloaded()
+        if self.dispatcher.gate().is_overloaded() {
+            self.dispatcher.gate().reject_overloaded()
         } else {
             WireError::DeadlineExceeded
         }
@@ -245,7 +249,7 @@ impl RequestBatch<'_> {
         let admission = self.dispatcher.admission();
         let is_stream_full = in_flight >= admission.limits().max_in_flight;
         if is_stream_full || !admission.has_capacity(self.caller_load(in_flight)) {
-            return Err(self.dispatcher.reject_overloaded());
+            return Err(self.dispatcher.gate().reject_overloaded());
         }
         Ok(())
     }
@@ -260,7 +264,9 @@ impl RequestBatch<'_> {
     }
 
     fn reject(&mut self, id: u64, policies: &CheckPolicies, error: WireError) {
-        self.dispatcher.record_rejection(policies, &error);
+        self.dispatcher
+            .recorder()
+            .record_rejection(policies, &error);
         encode_error(id, error, self.output);
     }
 
@@ -272,11 +278,13 @@ impl RequestBatch<'_> {
         policies: &CheckPolicies,
         error: WireError,
     ) {
-        let results = self.dispatcher.refusals_of(checks, &error);
+        let results = self.dispatcher.gate().refusals_of(checks, &error);
         if results.iter().all(|it| it.as_ref().err() == Some(&error)) {
             return self.reject(id, policies, error);
         }
-        self.dispatcher.record_rejection(policies, &error);
+        self.dispatcher
+            .recorder()
+            .record_rejection(policies, &error);
         self.encoder.encode_decisions(id, &results, self.output);
     }
 
@@ -324,7 +332,7 @@ impl RequestBatch<'_> {
             let outcomes = results_of(request).iter().map(CallerOutcome::of);
             (&request.policies, outcomes)
         });
-        dispatcher.record(answered, Some(self.arrived));
+        dispatcher.recorder().record(answered, Some(self.arrived));
     }
 }
 

@@ -87,7 +87,7 @@ impl QuicFrontend {
     pub(crate) fn new(dispatcher: &Dispatcher) -> Arc<Self> {
         Arc::new(Self {
             dispatcher: dispatcher.clone(),
-            shutdown: dispatcher.shutdown_signal(),
+            shutdown: dispatcher.lifecycle().shutdown_signal(),
             peer_acceptor: OnceLock::new(),
         })
     }
@@ -156,7 +156,7 @@ impl QuicFrontend {
             }
             Admit::Refuse => {
                 tracing::debug!(%address, "connection refused: too many handshakes");
-                self.dispatcher.record_overload();
+                self.dispatcher.recorder().record_overload();
                 incoming.refuse();
             }
         }
@@ -218,7 +218,7 @@ impl QuicFrontend {
             () = self.shutdown.triggered() => return None,
             () = permit.wait_until_shed() => {
                 tracing::debug!(%address, "handshake shed: too many from this host");
-                self.dispatcher.record_overload();
+                self.dispatcher.recorder().record_overload();
                 return None;
             }
             result = handshake => result,
@@ -245,7 +245,7 @@ impl QuicFrontend {
     async fn serve_client(&self, connection: &Connection, caller: Caller) -> Close {
         let from = connection.remote_address().ip();
         let Some(mut permit) = self.dispatcher.admission().admit_client(from) else {
-            self.dispatcher.record_overload();
+            self.dispatcher.recorder().record_overload();
             return Some(CloseCode::Full);
         };
 
@@ -275,7 +275,7 @@ impl QuicFrontend {
             close = &mut serving => return close,
             () = self.shutdown.triggered() => None,
             () = permit.wait_until_shed() => {
-                self.dispatcher.record_overload();
+                self.dispatcher.recorder().record_overload();
                 Some(CloseCode::Full)
             }
         };
@@ -286,7 +286,7 @@ impl QuicFrontend {
 
     async fn serve_admin(&self, connection: &Connection, caller: Caller) -> Close {
         let Some(_permit) = self.dispatcher.admission().admit_peer_or_admin() else {
-            self.dispatcher.record_overload();
+            self.dispatcher.recorder().record_overload();
             return Some(CloseCode::Full);
         };
         if let Err(code) = self.exchange_hello(connection, &self.shutdown).await {
@@ -300,7 +300,7 @@ impl QuicFrontend {
     /// requests.
     async fn serve_peer(&self, connection: &Connection, caller: Caller) -> Close {
         let Some(_permit) = self.dispatcher.admission().admit_peer_or_admin() else {
-            self.dispatcher.record_overload();
+            self.dispatcher.recorder().record_overload();
             return Some(CloseCode::Full);
         };
         let Some(acceptor) = self.peer_acceptor.get() else {

@@ -193,7 +193,7 @@ impl PendingResponses {
         task: BoxedTask<ResponseBody>,
     ) -> Result<(), WireError> {
         if self.long_polls.len() >= MAX_LONG_POLLS {
-            return Err(self.dispatcher.reject_overloaded());
+            return Err(self.dispatcher.gate().reject_overloaded());
         }
         self.long_polls.push(id, task)
     }
@@ -349,6 +349,7 @@ impl PendingResponses {
     fn respond(&mut self, request: &PendingRequest, output: &mut Vec<u8>) {
         self.in_flight -= request.weight();
         self.dispatcher
+            .recorder()
             .record([request.outcomes()], Some(request.arrived));
         self.encoder
             .encode_decisions(request.id, &request.results, output);

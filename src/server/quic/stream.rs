@@ -357,7 +357,7 @@ pub(super) async fn serve_admin_stream(
     };
     let execute = Box::pin(async {
         match decode_extensible::<AdminRequest<'_>>(frame) {
-            Ok(request) => dispatcher.admin(&request).await,
+            Ok(request) => dispatcher.admin().execute(&request).await,
             Err(error) => admin_error(error.to_string()),
         }
     });

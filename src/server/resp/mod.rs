@@ -244,7 +244,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> RespConnection<'a, S> {
     }
 
     fn should_reconnect(&self) -> bool {
-        self.has_checked && self.dispatcher.should_reconnect(self.opened_at)
+        self.has_checked && self.dispatcher.lifecycle().should_reconnect(self.opened_at)
     }
 
     const fn awaiting(&self) -> Option<Awaiting> {

@@ -98,7 +98,7 @@ impl<'a> PendingReplies<'a> {
         };
         let start = pin!(async {
             let mode = CheckMode::Consume;
-            let admitted = dispatcher.admit_checks(checks, mode, terms).await?;
+            let admitted = dispatcher.gate().admit_checks(checks, mode, terms).await?;
             let started = CheckBatch::start(dispatcher, checks, mode, |_| admitted.terms);
             Ok((admitted, started))
         });
@@ -106,7 +106,7 @@ impl<'a> PendingReplies<'a> {
         let (admitted, started) = match started.unwrap_or(Err(WireError::Internal)) {
             Ok(started) => started,
             Err(error) => {
-                batch.results = dispatcher.refusals_of(checks, &error);
+                batch.results = dispatcher.gate().refusals_of(checks, &error);
                 return self.batches.push_back(Box::pin(ready(batch)));
             }
         };

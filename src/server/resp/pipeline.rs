@@ -188,6 +188,7 @@ impl<'a> Pipeline<'a> {
             RespCommand::RateLimit => self.push_rate_limit(arguments, session)?,
             RespCommand::Throttle => {
                 self.dispatcher
+                    .gate()
                     .authorize_check(session.caller()?, THROTTLE_POLICY, true)?;
                 self.push_throttle(arguments)?;
             }
@@ -228,6 +229,7 @@ impl<'a> Pipeline<'a> {
         };
         let policy = parse_str(arguments.get(1))?;
         self.dispatcher
+            .gate()
             .authorize_check(session.caller()?, policy, false)?;
         self.checks.push(PipelinedCheck {
             policy: CheckPolicy::Named(policy),

@@ -17,7 +17,7 @@ const LONG: Duration = Duration::from_secs(3600);
 
 /// Takes the counts, as `policy allowed/denied/undecided`, and the number of latencies.
 fn take(dispatcher: &Dispatcher) -> (Vec<String>, u64) {
-    let sample = dispatcher.take_activity();
+    let sample = dispatcher.recorder().take_activity();
     let mut total = CheckCounts::default();
     let mut lines = Vec::new();
     for policy in sample.policies {
@@ -44,7 +44,9 @@ fn made_up_names_share_one_label_and_crowd_out_no_policy() {
     let reject = |name: &str, error: &WireError| {
         let mut check = single_check("api", "k");
         check.target.policy = PolicyRef::Named(name);
-        dispatcher.record_rejection(&CheckPolicies::of([&check]), error);
+        dispatcher
+            .recorder()
+            .record_rejection(&CheckPolicies::of([&check]), error);
     };
     let unknown = WireError::UnknownPolicy {
         name: String::new(),
@@ -53,11 +55,11 @@ fn made_up_names_share_one_label_and_crowd_out_no_policy() {
         reject(&n.to_string(), &unknown);
     }
     reject("not-validated", &OVERLOADED);
-    dispatcher.record_unread();
+    dispatcher.recorder().record_unread();
     reject("api", &OVERLOADED);
 
     // A scrape takes nothing from the next sample.
-    let totals = dispatcher.policies(|it| dispatcher.activity().totals(it));
+    let totals = dispatcher.policies(|it| dispatcher.recorder().activity().totals(it));
     assert_eq!(totals.keys().collect::<Vec<_>>(), ["(unknown)", "api"]);
     assert_eq!(take(&dispatcher).0, ["(unknown) 0/0/20002", "api 0/0/1"]);
 }
@@ -101,7 +103,7 @@ async fn a_quic_callers_tally_equals_the_nodes() {
             );
         }
 
-        let sample = node.dispatcher.take_activity();
+        let sample = node.dispatcher.recorder().take_activity();
         let counted = sample
             .policies
             .first()
@@ -114,13 +116,13 @@ async fn a_quic_callers_tally_equals_the_nodes() {
 #[test]
 fn a_latency_is_reported_at_most_a_tenth_too_high() {
     let dispatcher = idle_dispatcher();
-    let recorder = dispatcher.activity();
+    let recorder = dispatcher.recorder().activity();
     let policies = CheckPolicies::of(&[single_check("api", "k")]);
     let requests = [(&policies, [CallerOutcome::Allowed]); 3];
     let reported = |us| {
         let latency = Duration::from_micros(us);
         recorder.record(Frontend::Http, None, requests, Some(latency), |_| false);
-        dispatcher.take_activity().latencies
+        dispatcher.recorder().take_activity().latencies
     };
     let bucket = |up_to_us| LatencyBucket {
         up_to_us,
@@ -154,7 +156,7 @@ fn a_would_be_denial_is_also_allowed_unless_it_is_degraded() {
     let checks = ["a", "b", "c"].map(|key| single_check("api", key));
 
     let dispatcher = idle_dispatcher();
-    let recorder = dispatcher.activity();
+    let recorder = dispatcher.recorder().activity();
     let outcomes = results.iter().map(CallerOutcome::of);
     let policies = CheckPolicies::of(&checks);
     recorder.record(Frontend::Http, None, [(&policies, outcomes)], None, |_| {
@@ -168,7 +170,7 @@ fn a_would_be_denial_is_also_allowed_unless_it_is_degraded() {
         failed: 0,
         shadow_denied: 1,
     };
-    let sample = dispatcher.take_activity();
+    let sample = dispatcher.recorder().take_activity();
     assert_eq!(sample.checks, expected);
     assert_eq!(sample.policies[0].checks, expected);
     assert_eq!(expected.total(), 3);

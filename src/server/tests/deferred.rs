@@ -289,7 +289,9 @@ async fn shutdown_waits_for_deferred_checks_and_cancels_long_polls() {
     let routes = request(1, RequestBody::ReplicaRoutes { known_tag: Some(7) });
     client.send_frames(&[routes, check(2, &["deferred"])]).await;
     node.backend.wait_for_batch(1).await;
-    node.dispatcher.shutdown(Duration::from_secs(60));
+    node.dispatcher
+        .lifecycle()
+        .shutdown(Duration::from_secs(60));
     let cancelled = client.response().await;
     assert_eq!(cancelled.id, 1);
     node.backend.open_gate("k");

@@ -145,6 +145,7 @@ async fn a_full_node_rejects_a_batch_without_counting() {
     drop(permit);
     let samples = || {
         dispatcher
+            .recorder()
             .activity()
             .latencies(Frontend::Http)
             .counts
@@ -282,7 +283,7 @@ async fn tcp_connections_are_counted_limited_and_closed_on_shutdown() {
     assert!(second.read_exact(&mut byte).await.is_err());
     assert_eq!(backend.overloads(), 1);
 
-    dispatcher.shutdown(LONG);
+    dispatcher.lifecycle().shutdown(LONG);
     running.await.unwrap();
     assert!(first.read_exact(&mut byte).await.is_err());
     assert_eq!(dispatcher.admission().open_connections(), 0);

@@ -70,7 +70,7 @@ pub(crate) async fn serve_on_loopback(
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let frontend = Arc::new(frontend);
-    let shutdown = dispatcher.shutdown_signal();
+    let shutdown = dispatcher.lifecycle().shutdown_signal();
     let serving = tcp::serve(listener, frontend, dispatcher.clone(), shutdown);
     (address, tokio::spawn(serving))
 }
@@ -121,7 +121,10 @@ impl TestNode {
 
     /// The number of connections that the node's status reports.
     async fn open_connections(&self) -> u64 {
-        let status = self.dispatcher.call_node(call::admin::node_status());
+        let status = self
+            .dispatcher
+            .admin()
+            .call_node(call::admin::node_status());
         status.await.unwrap().connections
     }
 

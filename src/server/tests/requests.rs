@@ -505,7 +505,11 @@ async fn latency_runs_from_arrival_until_the_response_is_ready() {
     // The buckets up to 50 ms, 250 ms and 1 s.
     (expected[13], expected[15], expected[17]) = (2, 1, 1);
     assert_eq!(
-        node.dispatcher.activity().latencies(Frontend::Quic).counts,
+        node.dispatcher
+            .recorder()
+            .activity()
+            .latencies(Frontend::Quic)
+            .counts,
         expected
     );
 }

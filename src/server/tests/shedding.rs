@@ -48,7 +48,7 @@ async fn a_shed_check_is_not_started_and_a_hot_key_gets_an_error_of_its_own() {
 
     assert_eq!(backend.batches.lock().len(), 1, "only the flood");
     assert_eq!(backend.overloads(), 2);
-    let latencies = dispatcher.activity().latencies(Frontend::Quic);
+    let latencies = dispatcher.recorder().activity().latencies(Frontend::Quic);
     assert_eq!(latencies.counts.iter().sum::<u64>(), 1, "only the flood");
 }
 

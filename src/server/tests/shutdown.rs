@@ -33,7 +33,7 @@ async fn pending_requests_complete_before_the_connection_closes() {
         clients.push(client);
     }
     let idle = node.client().await;
-    node.dispatcher.shutdown(LONG);
+    node.dispatcher.lifecycle().shutdown(LONG);
     assert_eq!(idle.closed().await, CloseCode::ShuttingDown);
     node.backend.update_progress(|progress| progress.synced = 1);
     for client in &mut clients {
@@ -61,8 +61,8 @@ async fn drain_timeout_closes_connections_as_interrupted() {
         .send_frames(&[check(1, &["fsync"]), check(2, &["deny"])])
         .await;
     assert_eq!(client.response().await.id, 2);
-    node.dispatcher.shutdown(LONG);
-    node.dispatcher.shutdown(Duration::ZERO);
+    node.dispatcher.lifecycle().shutdown(LONG);
+    node.dispatcher.lifecycle().shutdown(Duration::ZERO);
     let end = client.read_frame::<Response>().await;
     assert!(
         matches!(end, Err(None | Some(CloseCode::Interrupted))),
@@ -80,7 +80,7 @@ async fn connection_without_hello_does_not_delay_shutdown() {
     });
     let config = node.config(Role::Client, ALPN_CLIENT);
     let silent = node.try_connect(config).await.unwrap();
-    node.dispatcher.shutdown(LONG);
+    node.dispatcher.lifecycle().shutdown(LONG);
     node.running.remove(0).await.unwrap();
     assert!(silent.close_reason().is_some() || silent.closed().await.to_string().len() > 1);
 }
@@ -105,7 +105,7 @@ async fn client_that_never_stops_sending_does_not_delay_shutdown() {
         while backend.batches.lock().len() < 5 {
             tokio::task::yield_now().await;
         }
-        server.shutdown(LONG);
+        server.lifecycle().shutdown(LONG);
     };
     tokio::join!(flood, stop);
     assert_eq!(

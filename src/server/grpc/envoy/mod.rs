@@ -160,9 +160,11 @@ impl EnvoyService {
             if let DescriptorAction::Consume(check)
             | DescriptorAction::Report(check)
             | DescriptorAction::Refund(check) = action
-                && let Err(error) =
-                    self.dispatcher
-                        .authorize_check(&caller, check.policy_name(), check.is_inline())
+                && let Err(error) = self.dispatcher.gate().authorize_check(
+                    &caller,
+                    check.policy_name(),
+                    check.is_inline(),
+                )
             {
                 return Ok(self.refuse(count, &error.into()));
             }
@@ -178,7 +180,9 @@ impl EnvoyService {
             return Ok(());
         }
         let dispatcher = self.dispatcher.for_caller(caller, Hop::Client);
-        dispatcher.record_failure(FailureReason::NeedsHttp2, "");
+        dispatcher
+            .recorder()
+            .record_failure(FailureReason::NeedsHttp2, "");
         let status = Status::failed_precondition(
             "gRPC needs HTTP/2, but this call arrived over HTTP/1; change the proxy's protocol",
         );
@@ -189,7 +193,7 @@ impl EnvoyService {
     /// Answers a request that cannot be decided with a marked `OVER_LIMIT`.
     fn refuse(&self, descriptors: usize, status: &Status) -> RateLimitResponse {
         if status.code() == tonic::Code::ResourceExhausted {
-            self.dispatcher.record_unread();
+            self.dispatcher.recorder().record_unread();
         }
         self.counters.failures.record_refusal(status);
         build_refusal(descriptors, status.message())
@@ -229,7 +233,9 @@ impl EnvoyService {
         let reported = join_all(reports.iter().map(|check| self.report(check, deadline))).await;
         for (check, result) in reports.iter().zip(&reported) {
             if let Ok(decision) = result {
-                self.dispatcher.record_denial(&check.request(), decision);
+                self.dispatcher
+                    .recorder()
+                    .record_denial(&check.request(), decision);
             }
         }
         let denied_early =
@@ -392,7 +398,9 @@ impl EnvoyService {
 
     fn record_unknown_domain(&self, caller: Caller, domain: &str) {
         let dispatcher = self.dispatcher.for_caller(caller, Hop::Client);
-        dispatcher.record_failure(FailureReason::UnknownDomain, domain);
+        dispatcher
+            .recorder()
+            .record_failure(FailureReason::UnknownDomain, domain);
         self.counters
             .unknown_domains
             .fetch_add(1, Ordering::Relaxed);

@@ -95,7 +95,11 @@ impl TestNode {
     }
 
     pub(super) fn latency_samples(&self) -> u64 {
-        let latencies = self.dispatcher().activity().latencies(Frontend::Envoy);
+        let latencies = self
+            .dispatcher()
+            .recorder()
+            .activity()
+            .latencies(Frontend::Envoy);
         latencies.counts.iter().sum()
     }
 

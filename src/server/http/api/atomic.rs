@@ -121,7 +121,7 @@ async fn decide_together(
     timeout: Duration,
 ) -> Vec<Decided> {
     let dispatcher = &request.dispatcher;
-    let admit = |atomic: &AtomicRequest<'_>| dispatcher.offer_call(atomic.checks, timeout);
+    let admit = |atomic: &AtomicRequest<'_>| dispatcher.gate().offer_call(atomic.checks, timeout);
     let admissions: Vec<_> = atomics.iter().map(admit).collect();
     let admitted: Vec<_> = zip(atomics, &admissions)
         .filter_map(|(atomic, admission)| admission.is_ok().then_some(*atomic))

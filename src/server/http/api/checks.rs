@@ -339,7 +339,7 @@ pub(super) fn validate_charges<'a, 'body>(
         let charge = authorized_request(request, check)?;
         let target = charge.target.clone();
         let free_check = CheckRequest::new(target, 0);
-        request.dispatcher.validate(&free_check)?;
+        request.dispatcher.gate().validate(&free_check)?;
         Ok(charge)
     };
     let results = checks.iter_mut().map(validate_charge).enumerate();
@@ -353,7 +353,7 @@ fn validate<'a, 'body>(
     check: &'a mut CheckBody<'body>,
 ) -> Result<CheckRequest<'a>, ApiError> {
     let check = authorized_request(request, check)?;
-    request.dispatcher.validate(&check)?;
+    request.dispatcher.gate().validate(&check)?;
     Ok(check)
 }
 

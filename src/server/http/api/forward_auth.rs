@@ -177,7 +177,7 @@ pub(super) async fn check(request: ApiRequest) -> ApiResult {
         Box::pin(waiter.check_all()).await
     } else {
         for check in &checks {
-            request.dispatcher.validate(check)?;
+            request.dispatcher.gate().validate(check)?;
         }
         let atomic = atomic::prepare(&request.dispatcher, &checks, None);
         let mut results = atomic::decide(&request, &[atomic], timeout).await;

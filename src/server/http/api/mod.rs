@@ -148,6 +148,7 @@ impl ApiRequest {
     fn authorize_check(&self, policy: &str, is_inline: bool) -> Result<(), ApiError> {
         Ok(self
             .dispatcher
+            .gate()
             .authorize_check(&self.caller, policy, is_inline)?)
     }
 
@@ -178,7 +179,7 @@ impl ApiRequest {
         let result = self.api.bodies.read(body, max_bytes, self.remote).await;
         result.inspect_err(|error| {
             if error.problem() == Problem::Overloaded && has_checks(self.uri.path()) {
-                self.dispatcher.record_unread();
+                self.dispatcher.recorder().record_unread();
             }
         })
     }

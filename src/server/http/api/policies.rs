@@ -39,7 +39,10 @@ async fn get(request: ApiRequest) -> ApiResult {
     request.caller.authorize(Permission::ViewAny)?;
     request.query(PARAMS)?;
     let dispatcher = &request.dispatcher;
-    let active = dispatcher.call_node(call::admin::active_policies()).await?;
+    let active = dispatcher
+        .admin()
+        .call_node(call::admin::active_policies())
+        .await?;
     let tag = entity_tag(active.tag());
     if !request.caller.is_limited() {
         return Ok(policy_file(tag, active.text));
@@ -78,7 +81,7 @@ async fn put(request: ApiRequest, body: Body) -> ApiResult {
 
     // This node's copy may be out of date, so the precondition travels with the change.
     let change = call::admin::apply_policies(text, expected, force);
-    let response = request.dispatcher.admin(change.request()).await;
+    let response = request.dispatcher.admin().execute(change.request()).await;
     match change.result(response).map_err(WireError::from) {
         Ok(active) => Ok(policy_file(entity_tag(active.tag()), active.text)),
         Err(WireError::Malformed { reason }) => Ok(rejection(&reason)),
@@ -91,7 +94,10 @@ async fn history(request: ApiRequest) -> ApiResult {
     request.caller.authorize(Permission::ViewAny)?;
     request.query(PARAMS)?;
     let dispatcher = &request.dispatcher;
-    let history = dispatcher.call_node(call::admin::policy_history()).await?;
+    let history = dispatcher
+        .admin()
+        .call_node(call::admin::policy_history())
+        .await?;
     let versions = history.into_iter().map(|entry| PolicyVersionBody {
         version: entry.version,
         etag: entity_tag(entry.tag()),
@@ -116,6 +122,7 @@ async fn version(request: ApiRequest) -> ApiResult {
     let version = version.parse().map_err(|_| not_found())?;
     let dispatcher = &request.dispatcher;
     let text = dispatcher
+        .admin()
         .call_node(call::admin::policy_text(version))
         .await?;
     let text = text.ok_or_else(not_found)?;

@@ -86,7 +86,7 @@ impl Waiter {
     ) -> Result<Self, ApiError> {
         let api = &request.api;
         for check in checks {
-            request.dispatcher.validate(check)?;
+            request.dispatcher.gate().validate(check)?;
         }
 
         let caller = request.caller.id();
@@ -170,8 +170,13 @@ impl Waiter {
         }
         let scope = QueueScope::Caller;
         let error = WireError::QueueFull { scope };
-        let policies = self.dispatcher.policies_to_count(&self.requests());
-        self.dispatcher.record_rejection(&policies, &error);
+        let policies = self
+            .dispatcher
+            .recorder()
+            .policies_to_count(&self.requests());
+        self.dispatcher
+            .recorder()
+            .record_rejection(&policies, &error);
         Err(error)
     }
 

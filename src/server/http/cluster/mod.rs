@@ -231,7 +231,7 @@ impl ClusterMonitor {
         self: &Arc<Self>,
         call: impl Fn() -> AdminCall<'a, T>,
     ) -> Result<Vec<NodeReply<T>>, ApiError> {
-        let mut own = Some(self.dispatcher.call_node(call()).await?);
+        let mut own = Some(self.dispatcher.admin().call_node(call()).await?);
         let data = self.latest().await?;
         let state = self.state.lock().await;
 
@@ -278,7 +278,9 @@ impl ClusterMonitor {
                 let call = call::admin::activity(max_samples);
                 let activity = match peer {
                     Some(peer) => within_peer_timeout(call_admin(peer, call)).await,
-                    None if reply.node == local_node => self.dispatcher.call_node(call).await.ok(),
+                    None if reply.node == local_node => {
+                        self.dispatcher.admin().call_node(call).await.ok()
+                    }
                     None => None,
                 };
                 (activity, now_ms())
@@ -288,6 +290,7 @@ impl ClusterMonitor {
         let fetched = join_all(fetches).await;
         let policies = self
             .dispatcher
+            .admin()
             .call_node(call::admin::policies())
             .await
             .unwrap_or_default();

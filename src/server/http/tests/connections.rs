@@ -51,7 +51,7 @@ async fn isolated_server(isolated_connection_age: Duration) -> TestServer {
         ..ServerLimits::default()
     };
     let server = TestServer::with_server_limits(limits, &settings(), HttpLimits::default()).await;
-    server.dispatcher.set_isolated(true);
+    server.dispatcher.lifecycle().set_isolated(true);
     server
 }
 
@@ -72,7 +72,7 @@ async fn isolated_node_closes_only_old_connections_that_carry_checks() {
     assert_eq!(reply.status, 200);
     assert_eq!(reply.header("connection"), Some("close"));
 
-    old.dispatcher.set_isolated(false);
+    old.dispatcher.lifecycle().set_isolated(false);
     assert_eq!(old.request(&check).await.header("connection"), None);
 }
 
@@ -174,7 +174,7 @@ async fn shutdown_completes_requests_that_were_read() {
         .send(bodiless("GET /v1/check/deferred?key=a", &[]).as_bytes())
         .await;
     server.backend.wait_for_batch(1).await;
-    server.dispatcher.shutdown(LONG);
+    server.dispatcher.lifecycle().shutdown(LONG);
     assert!(idle.closed().await.is_empty());
     server.backend.open_gate("a");
     let reply = connection.reply(false).await.unwrap();
@@ -273,7 +273,7 @@ async fn client_that_does_not_read_does_not_delay_shutdown() {
     http_2.start_http2(&[0, 4, 0, 0, 0, 0]).await;
     http_2.send(&get(1, "/v1/cluster")).await;
     while next_frame(&mut http_2).await.0 != 1 {}
-    server.dispatcher.shutdown(LONG);
+    server.dispatcher.lifecycle().shutdown(LONG);
     server.running.await.unwrap();
 }
 

@@ -298,7 +298,7 @@ async fn shutdown_does_not_wait_for_handshakes() {
             .status,
         200
     );
-    tls_server.server.dispatcher.shutdown(LONG);
+    tls_server.server.dispatcher.lifecycle().shutdown(LONG);
     assert_eq!(silent.closed().await, b"");
     assert_eq!(connection.closed().await, b"");
     tls_server.server.running.await.unwrap();

@@ -208,6 +208,7 @@ async fn consecutive_checks_are_one_batch_with_replies_in_order() {
     assert!(batches.len() < 10, "{batches:?}");
     let samples = server
         .dispatcher
+        .recorder()
         .activity()
         .latencies(Frontend::Resp)
         .counts;
@@ -333,7 +334,7 @@ async fn quit_and_shutdown_close_after_pending_replies() {
     );
     let mut stream = server.connect().await;
     assert_eq!(exchange(&mut stream, b"PING\r\n").await, "+PONG\r\n");
-    server.dispatcher.shutdown(LONG);
+    server.dispatcher.lifecycle().shutdown(LONG);
     server.running.await.unwrap();
     assert_eq!(stream.read(&mut [0; 1]).await.unwrap(), 0);
 }

@@ -51,7 +51,7 @@ async fn isolated_node_answers_the_checks_that_it_has_read_and_then_closes() {
     };
     let mut stalled = Stalled::start(limits).await;
     stalled.send("RATELIMIT process 1\r\n").await;
-    stalled.server.dispatcher.set_isolated(true);
+    stalled.server.dispatcher.lifecycle().set_isolated(true);
     stalled.send("RATELIMIT process 22\r\nRATELIMIT fr").await;
     stalled.commit();
 
@@ -68,7 +68,7 @@ async fn isolated_node_answers_the_checks_that_it_has_read_and_then_closes() {
 #[tokio::test]
 async fn isolated_node_keeps_a_young_connection() {
     let mut stalled = Stalled::start(ServerLimits::default()).await;
-    stalled.server.dispatcher.set_isolated(true);
+    stalled.server.dispatcher.lifecycle().set_isolated(true);
     for _ in 0..3 {
         stalled.send("RATELIMIT free 1\r\n").await;
         assert_eq!(stalled.replies().await, grant(1));
@@ -153,7 +153,7 @@ async fn pending_replies_are_written_before_the_connection_closes() {
         let mut stalled = Stalled::start(ServerLimits::default()).await;
         stalled.send("RATELIMIT process 1\r\n").await;
         if is_shutdown {
-            stalled.server.dispatcher.shutdown(LONG);
+            stalled.server.dispatcher.lifecycle().shutdown(LONG);
         } else {
             stalled.stream.shutdown().await.unwrap();
             stalled.server.replies(b"PING\r\n").await;

@@ -196,12 +196,12 @@ async fn shutdown_sends_the_waiters_of_all_frontends_away() {
     let body = waiter("open", HOUR_MS);
     let shut_down = async {
         until_queued(cluster.node(2), 2).await;
-        dispatcher.shutdown(LONG);
+        dispatcher.lifecycle().shutdown(LONG);
     };
     let (response, ()) = tokio::join!(dispatcher.command(&body, LONG), shut_down);
 
     assert_eq!(response, ResponseBody::Failed(WireError::Unavailable));
     assert_eq!(client.response().await.body, response);
     until_queued(cluster.node(2), 0).await;
-    assert_eq!(dispatcher.take_activity().latencies, []);
+    assert_eq!(dispatcher.recorder().take_activity().latencies, []);
 }

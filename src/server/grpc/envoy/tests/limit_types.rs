@@ -104,7 +104,10 @@ async fn a_descriptor_with_its_own_hits_that_is_over_the_limit_is_a_recent_denia
     .await;
 
     let dispatcher = node.dispatcher();
-    let record = dispatcher.call_node(admin::denials("tokens", "a")).await;
+    let record = dispatcher
+        .admin()
+        .call_node(admin::denials("tokens", "a"))
+        .await;
     let minutes = record.unwrap().minutes;
     let cause = DenialCause::Limit("1000/hour".parse().unwrap());
     assert!(minutes.iter().all(|minute| minute.cause == cause));
