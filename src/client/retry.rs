@@ -7,6 +7,7 @@
 //! | `NotOwner` | no | at once, at the new owner; not twice in a row |
 //! | `Overloaded`, `KeyOverloaded` | no | after the delay that the node asks for |
 //! | `Unavailable`, `CountsUnavailable`, `DeadlineExceeded` | no | after a backoff |
+//! | the owner has no quorum | no | after a backoff, at another node, since the owner may be cut off |
 //! | a [lasting outage](WireError::is_lasting_outage) | no | at once, and once at each other node |
 //! | connection lost | maybe | at once, if repeatable |
 //! | `ResponseLost`, `StorageFailed`, `Internal` | maybe | after a backoff, if repeatable |
@@ -24,7 +25,7 @@
 use std::time::Duration;
 
 use ratelimit_core::api::{Error, new_error};
-use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::types::{Backoff, NodeId, Slot};
 
 use super::conn::{CallFailure, StaleFilter};
@@ -193,8 +194,11 @@ impl RetryState {
         let delay = match &failure {
             CallFailure::NotSent | CallFailure::Unreachable(_) => Some(Duration::ZERO),
             CallFailure::NoConnection(_) if is_new_call => None,
-            // No other node is left to try.
-            CallFailure::NoConnection(_) if matches!(preference, Preference::Other(_)) => None,
+            // No other node is left to try. Unless the outage is lasting, the owner is asked again.
+            CallFailure::NoConnection(_) if matches!(preference, Preference::Other(_)) => {
+                let refusal = self.fail_closed_refusal.as_deref();
+                (!refusal.is_some_and(WireError::is_lasting_outage)).then_some(Duration::ZERO)
+            }
             CallFailure::NoConnection(error) => {
                 self.may_wait_out(error).then(|| self.back_off(jitter))
             }
@@ -211,6 +215,14 @@ impl RetryState {
             }
             CallFailure::Refused(error) => {
                 self.requests += 1;
+                // The routes may come from the very node that is cut off, and then never change.
+                if let WireError::CountsUnavailable {
+                    cause: Outage::NoQuorum,
+                    ..
+                } = error
+                {
+                    self.params.preference = preference.next_node();
+                }
                 self.on_refusal(error, jitter)
             }
             CallFailure::TimedOut { .. } | CallFailure::Fatal(_) => None,
@@ -373,7 +385,7 @@ mod tests {
     #[test]
     fn a_lasting_outage_goes_to_each_other_node_at_once_and_then_ends_the_call() {
         let lasting = WireError::CountsUnavailable {
-            cause: crate::error::Outage::NoQuorum,
+            cause: Outage::NoQuorum,
             retry_ms: 1000,
         };
         let mut state = call(RequestClass::Repeatable);
@@ -384,6 +396,20 @@ mod tests {
         let none_left = CallFailure::NoConnection(Error::Overloaded);
         let error = state.on_failure(none_left, START, 0.0).unwrap_err();
         assert!(matches!(error, Error::Refused(it) if it == lasting));
+    }
+
+    #[test]
+    fn a_check_leaves_an_owner_without_a_quorum_and_returns_if_no_other_node_is_up() {
+        let no_quorum = WireError::CountsUnavailable {
+            cause: Outage::NoQuorum,
+            retry_ms: 200,
+        };
+        let mut state = call(RequestClass::Repeatable);
+        assert_eq!(refuse(&mut state, no_quorum).unwrap(), MS * 200);
+        assert_eq!(state.params().preference, Preference::Other(0));
+        let none_left = CallFailure::NoConnection(Error::Overloaded);
+        assert!(state.on_failure(none_left, START, 0.0).unwrap().is_zero());
+        assert_eq!(state.params().preference, Preference::Owner);
     }
 
     #[test]
@@ -490,7 +516,7 @@ mod tests {
     fn a_later_timeout_does_not_hide_that_the_policy_fails_closed() {
         for sent in [false, true] {
             let mut state = call(RequestClass::Repeatable);
-            let cause = crate::error::Outage::NoQuorum;
+            let cause = Outage::NoQuorum;
             refuse(
                 &mut state,
                 WireError::CountsUnavailable { cause, retry_ms: 5 },

@@ -57,12 +57,12 @@ pub(crate) enum Preference {
     /// The owner, even if it is still connecting. For the attempt after a redirect.
     WaitForOwner,
     /// Of the connected nodes other than the usual one, that with this index. For the attempts after
-    /// a lasting outage, whose reporter may be cut off.
+    /// an outage, whose reporter may be cut off.
     Other(u8),
 }
 
 impl Preference {
-    /// Where to go after this choice has led to a lasting outage.
+    /// Where to go after this choice has led to an outage.
     pub(crate) const fn next_node(self) -> Self {
         match self {
             Self::Nearest => Self::Owner,
