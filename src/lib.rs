@@ -101,7 +101,8 @@
 //! | `src/engine/table` | Each operation on a key is atomic, and runs only while its slot is served. Commits, snapshots and evictions lose nothing of its state. |
 //! | `src/engine/policy`, `src/engine/request` | A request is decided under its key's limits, and waits for a commit as durable as its policy demands. |
 //! | `src/engine/storage` | A change is in the commit that its caller waits for. |
-//! | `src/engine/response.rs` | No grant is released before that commit is durable. |
+//! | `src/engine/response.rs` | No grant that has a commit is released before that is durable. |
+//! | `src/engine/escrow`, `src/cluster/escrow`, `src/core/policy/tolerance.rs` | The grants from memory that no commit has yet fit into the reserve that every decision keeps. |
 //! | `src/engine/clock`, `src/engine/state` | A step of the wall clock ends neither a window nor a calendar period early. |
 //! | `src/engine/recovery`, `src/engine/backup` | After a crash, counts are replayed from the WAL. A key whose counts may be lost, or stale after a restore, grants nothing until they have expired. |
 //! | `src/cluster/replication` | A commit is durable only once a quorum of its slot's replicas has it. |

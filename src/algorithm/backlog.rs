@@ -10,7 +10,7 @@ use super::key_state::KeyState;
 pub fn drain_ms(state: &KeyState, limits: &Limits, permits: u64, context: LimitContext<'_>) -> u64 {
     let under_limit = |&limit: &Limit| {
         let backlog = Backlog::split(limit, permits)?;
-        let cost = backlog.first.min(limits.min_permits());
+        let cost = backlog.first.min(context.max_cost(limits));
         let verdict = state.peek(limits, cost, context).ok()?;
 
         // The verdict's delay may be that of another limit. Both limits recover at the same time,

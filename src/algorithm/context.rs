@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use ratelimit_core::policy::TimeZone;
+use ratelimit_core::policy::{Limits, TimeZone, Tolerance};
 use ratelimit_core::types::SlotTime;
 
 /// The circumstances of one operation on a key. A [`SlotTime`] converts into a context that
@@ -14,6 +14,8 @@ pub struct LimitContext<'a> {
     pub calendar: Option<CalendarTime<'a>>,
     /// Required to decide a concurrency limit.
     pub open: OpenReservations,
+    /// If set, each sliding window keeps this share of its permits in reserve.
+    pub tolerance: Option<Tolerance>,
 }
 
 impl<'a> LimitContext<'a> {
@@ -32,6 +34,17 @@ impl<'a> LimitContext<'a> {
                 reset_day: 1,
             }),
             open: OpenReservations::NONE,
+            tolerance: None,
+        }
+    }
+}
+
+impl LimitContext<'_> {
+    /// The highest cost that `limits` can ever grant.
+    pub(crate) fn max_cost(&self, limits: &Limits) -> u64 {
+        match self.tolerance {
+            Some(tolerance) => limits.without_reserve(tolerance).min_permits(),
+            None => limits.min_permits(),
         }
     }
 }
@@ -43,6 +56,7 @@ impl From<SlotTime> for LimitContext<'_> {
             now,
             calendar: None,
             open: OpenReservations::NONE,
+            tolerance: None,
         }
     }
 }

@@ -69,6 +69,7 @@ mod lease;
 mod overrides;
 mod quarantine;
 pub mod reservation;
+mod reserve;
 mod slot_clock;
 #[cfg(test)]
 mod tests;

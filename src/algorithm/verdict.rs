@@ -33,6 +33,8 @@ pub struct Verdict {
     pub block_for: BlockForEffect,
     /// See [`DenialCause::Reserved`].
     pub is_reserved: bool,
+    /// See [`DenialCause::Tolerance`].
+    pub is_within_tolerance: bool,
 }
 
 /// Whether `block_for` blocks a key, and since when.
@@ -102,6 +104,9 @@ impl Verdict {
         if self.is_reserved {
             return deciding.map(DenialCause::Reserved);
         }
+        if self.is_within_tolerance {
+            return deciding.map(DenialCause::Tolerance);
+        }
         deciding.map(DenialCause::Limit)
     }
 
@@ -140,6 +145,8 @@ pub const fn to_real_ms(kind: LimitKind, ms: u64) -> u64 {
 pub struct LimitUsage {
     pub limit: Limit,
     pub used: u64,
+    /// The permits that a tolerance keeps unused.
+    pub reserve: u64,
     /// Milliseconds until everything counted under the limit has expired.
     pub reset_after_ms: u64,
     /// For a calendar quota, the Unix time at which the current period ends.
@@ -153,7 +160,7 @@ impl From<LimitUsage> for WireUsage {
             limit: usage.limit.permits(),
             window_ms: usage.limit.window_ms(),
             used: usage.used,
-            remaining: usage.limit.permits().saturating_sub(usage.used),
+            remaining: (usage.limit.permits() - usage.reserve).saturating_sub(usage.used),
             reset_after_ms: to_real_ms(usage.limit.kind(), usage.reset_after_ms),
             resets_at_ms: usage.resets_at_ms,
             definition: usage.limit,

@@ -54,7 +54,8 @@ pub struct Decision {
     /// in case the block has been lifted.
     pub permanent_block: bool,
     /// The receipt needed to refund the permits. `None` if nothing was counted: for denials
-    /// (including those of shadow mode), peeks, checks with a cost of 0, and degraded decisions. It is not
+    /// (including those of shadow mode), peeks, checks with a cost of 0, and degraded decisions. A grant
+    /// that was answered from memory, under a policy with a `tolerance`, has none either. It is not
     /// serialized.
     #[serde(skip)]
     pub grant: Option<Grant>,

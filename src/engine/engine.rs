@@ -21,6 +21,7 @@ use ratelimit_core::types::{DurabilityLevel, NodeId, Slot, SlotTime, validate_ke
 use crate::clock::boot_now_ms;
 use crate::clock::wall::WallClockMonitor;
 use crate::error::EngineError;
+use crate::escrow::Escrow;
 use crate::options::{EngineOptions, NodeInfo, NodeRole};
 use crate::policy::registry::{self, ActivePolicy, PolicyCache, PolicyRegistry};
 use crate::policy::resolver::Resolver;
@@ -67,6 +68,7 @@ pub struct Engine {
     resolver: Resolver,
     checker: Checker,
     keys: KeyAccess,
+    escrow: Escrow,
     slots: SlotManager,
     states: Arc<StateStore>,
     quarantine: Arc<QuarantineManager>,
@@ -129,6 +131,7 @@ impl Engine {
             info: recovered.info,
             versions: Arc::clone(&recovered.versions),
             keys: KeyAccess::new(&states, &quorum, &quarantine, &checker),
+            escrow: Escrow::load(&states)?,
             recorder: DecisionRecorder::new(&checker),
             checker,
             disk_space: DiskSpaceMonitor::default(),
@@ -150,6 +153,7 @@ impl Engine {
             after_power_loss: options.after_power_loss,
         };
 
+        engine.escrow.reserves().apply_to(engine.policies());
         engine.activate_policies(policies)?;
         if let NodeRole::Standalone = options.role {
             let info = &engine.info;
@@ -199,7 +203,15 @@ impl Engine {
 
         let context = self.checker.context(mode, on_evicted);
         let start = decisions.len();
-        let deferred = self.checker.decide_batch(&checks, &context, decisions);
+        let deferred = if snapshot.has_tolerance() && mode == CheckMode::Consume {
+            let from_memory = |index: usize, check: &ResolvedCheck<'_>| {
+                self.escrow.grant(&requests[index], check)
+            };
+            self.checker
+                .decide_rest(&checks, from_memory, &context, decisions)
+        } else {
+            self.checker.decide_batch(&checks, &context, decisions)
+        };
 
         // A pass of its own, so that checks cost nothing more while no limit is on trial.
         if snapshot.has_shadow_limits() {
@@ -215,6 +227,31 @@ impl Engine {
                 .record(&checks, &decisions[start..], context.now());
         }
         deferred
+    }
+
+    /// Grants all checks of an atomic check from memory, or else counts nothing and returns `None`.
+    pub fn grant_all_from_memory(
+        &self,
+        requests: &[CheckRequest<'_>],
+    ) -> Option<Vec<WireDecision>> {
+        let snapshot = self.resolver.policies().current();
+        let mut checks = Vec::with_capacity(requests.len());
+        for request in requests {
+            let PolicyRef::Named(name) = request.target.policy else {
+                return None;
+            };
+            let policy = snapshot.named(name).ok().filter(|it| it.terms.is_some())?;
+            let query = self.resolver.check_query(policy, request).ok()?;
+            checks.push(ResolvedCheck { query, policy });
+        }
+
+        let grants = self.escrow.grant_all(requests, &checks)?;
+        let checks: Vec<_> = checks.into_iter().map(Ok).collect();
+        self.recorder.record(&checks, &grants, self.now());
+        grants
+            .into_iter()
+            .map(|grant| grant.decision.ok())
+            .collect()
     }
 
     /// Adds `decision` to the recent denials if it is a denial or a would-be denial. The key may
@@ -440,6 +477,11 @@ impl Engine {
         self.table().slots().is_served(slot)
     }
 
+    /// Whether `slot` is served here, but has been without a quorum for a while.
+    pub fn lacks_quorum(&self, slot: Slot) -> bool {
+        self.quorum.any_slot_without_quorum() && self.quorum.lacks_quorum(slot)
+    }
+
     /// The node's slot clock. Each slot's own clock is this plus the slot's offset.
     pub fn now(&self) -> SlotTime {
         self.states.now()
@@ -576,6 +618,14 @@ impl Engine {
 
     pub const fn policies(&self) -> &PolicyRegistry {
         self.resolver.policies()
+    }
+
+    pub const fn escrow(&self) -> &Escrow {
+        &self.escrow
+    }
+
+    pub(crate) const fn keys(&self) -> &KeyAccess {
+        &self.keys
     }
 
     pub const fn slots(&self) -> &SlotManager {

@@ -17,6 +17,7 @@
 //! |---|---|
 //! | [`recovery`] | start-up, also after a crash or a power loss |
 //! | [`slots`] | what consensus decides: freeze, install, serve and follow |
+//! | [`escrow`] | answering from memory, under a policy with a tolerance |
 //! | [`maintenance`] | checkpoints, sweeps and key budgets, in the background |
 //! | [`backup`] | copying the rows to a file, and building a data directory from one |
 //! | [`telemetry`] | metrics, hot keys and recent denials |
@@ -42,6 +43,7 @@ pub mod clock;
 mod engine;
 #[warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]
 mod error;
+pub mod escrow;
 #[warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]
 mod limiter;
 pub mod maintenance;

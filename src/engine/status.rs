@@ -47,7 +47,7 @@ pub fn node_status(engine: &Engine, cluster: ClusterFields) -> NodeStatus {
     let committer = states.committer();
     let now = states.now();
     let table_counters = table.counters();
-    let grants = table_counters.grants + counters.unlimited();
+    let grants = table_counters.grants + counters.unlimited() + engine.escrow().grants();
     let denials = table_counters.denials + counters.blocked();
     let policies_with = |durability| {
         let all = policies.all();

@@ -120,6 +120,7 @@ pub(crate) trait Counter {
             },
             block_for: BlockForEffect::None,
             is_reserved: false,
+            is_within_tolerance: false,
         }
     }
 }

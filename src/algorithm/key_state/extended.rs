@@ -328,6 +328,7 @@ impl ExtendedState {
         let usage = |(counter, &limit): (&AnyCounter, _)| LimitUsage {
             limit,
             used: counter.get().used(context),
+            reserve: 0,
             reset_after_ms: counter.get().reset_after_ms(context),
             resets_at_ms: counter.get().resets_at_ms(context),
         };

@@ -55,7 +55,7 @@ mod window_counts;
 
 use std::borrow::Cow;
 
-use ratelimit_core::policy::{Limit, Limits};
+use ratelimit_core::policy::{Limit, Limits, Tolerance};
 use ratelimit_core::types::{Epoch, GrantedPermits, SlotTime};
 
 use self::extended::ExtendedState;
@@ -68,6 +68,7 @@ use crate::counters::any_counter::CounterSpec;
 use crate::counters::inheritance::Dating;
 use crate::counters::window::{Bucket, WindowSpec, live_buckets};
 use crate::overrides::layers::Layers;
+use crate::reserve::TolerantLimits;
 use crate::verdict::{CostAboveLimit, LimitUsage, Verdict};
 
 /// The counts and overrides of one key.
@@ -109,10 +110,36 @@ impl KeyState {
     ) -> Result<Verdict, CostAboveLimit> {
         let context = context.into();
         self.ensure_counters(limits, &context);
+        match context.tolerance {
+            None => self.check_counters(limits, cost, &context),
+            Some(tolerance) => self.check_with_reserve(limits, tolerance, cost, &context),
+        }
+    }
+
+    #[inline]
+    fn check_counters(
+        &mut self,
+        limits: &Limits,
+        cost: u64,
+        context: &LimitContext<'_>,
+    ) -> Result<Verdict, CostAboveLimit> {
         match self.0.form_mut() {
             Form::Compact(counts) => counts.check(limits, cost, context.now),
-            Form::Extended(state) => state.check(limits, cost, &context),
+            Form::Extended(state) => state.check(limits, cost, context),
         }
+    }
+
+    #[inline(never)]
+    fn check_with_reserve(
+        &mut self,
+        limits: &Limits,
+        tolerance: Tolerance,
+        cost: u64,
+        context: &LimitContext<'_>,
+    ) -> Result<Verdict, CostAboveLimit> {
+        let limits = TolerantLimits::new(limits, tolerance);
+        let verdict = self.check_counters(&limits.usable, cost, context)?;
+        self.explain_reserve(&limits, verdict, cost, context)
     }
 
     /// Returns what [`Self::check`] would decide, without changing anything.
@@ -126,10 +153,41 @@ impl KeyState {
         context: impl Into<LimitContext<'a>>,
     ) -> Result<Verdict, CostAboveLimit> {
         let context = context.into();
-        match self.under(limits, &context).0.form() {
+        let state = self.under(limits, &context);
+        let Some(tolerance) = context.tolerance else {
+            return state.peek_counters(limits, cost, &context);
+        };
+        let limits = TolerantLimits::new(limits, tolerance);
+        let verdict = state.peek_counters(&limits.usable, cost, &context)?;
+        state.explain_reserve(&limits, verdict, cost, &context)
+    }
+
+    fn peek_counters(
+        &self,
+        limits: &Limits,
+        cost: u64,
+        context: &LimitContext<'_>,
+    ) -> Result<Verdict, CostAboveLimit> {
+        match self.0.form() {
             Form::Compact(counts) => counts.peek(limits, cost, context.now),
-            Form::Extended(state) => state.peek(limits, cost, &context),
+            Form::Extended(state) => state.peek(limits, cost, context),
         }
+    }
+
+    /// Completes a `verdict` under the usable limits. A denial says if only the reserve has caused it.
+    fn explain_reserve(
+        &self,
+        limits: &TolerantLimits<'_>,
+        verdict: Verdict,
+        cost: u64,
+        context: &LimitContext<'_>,
+    ) -> Result<Verdict, CostAboveLimit> {
+        let is_within_tolerance =
+            !verdict.granted && self.peek_counters(limits.whole, cost, context)?.granted;
+        Ok(Verdict {
+            is_within_tolerance,
+            ..limits.restore(verdict)
+        })
     }
 
     /// [Counts](Self::count) work that has already been done, and says whether it has fitted.
@@ -157,7 +215,7 @@ impl KeyState {
         let next_cost = if fits {
             0
         } else {
-            cost.min(limits.min_permits())
+            cost.min(context.max_cost(limits))
         };
         self.peek(limits, next_cost, context)
             .expect("the cost exceeds no limit")
@@ -299,10 +357,16 @@ impl KeyState {
 
     /// Returns the usage of each limit.
     pub fn usage(&self, limits: &Limits, context: &LimitContext<'_>) -> Vec<LimitUsage> {
-        match self.under(limits, context).0.form() {
+        let mut all = match self.under(limits, context).0.form() {
             Form::Compact(counts) => counts.usage(limits, context.now),
             Form::Extended(state) => state.usage(limits, context),
+        };
+        if let Some(tolerance) = context.tolerance {
+            for usage in &mut all {
+                usage.reserve = tolerance.reserve(usage.limit);
+            }
         }
+        all
     }
 
     /// Returns the live buckets of each limit. Only sliding windows have any.

@@ -196,6 +196,7 @@ fn sample() -> Key {
         key: "k".to_owned(),
     }));
     let exhausted = LimitUsage {
+        reserve: 0,
         limit: "1/s burst 2".parse().unwrap(),
         used: 2,
         reset_after_ms: 0,

@@ -45,6 +45,7 @@ impl Clocks {
             now: self.now,
             calendar: Some(calendar),
             open: open.summary(self.now),
+            tolerance: None,
         }
     }
 }

@@ -68,6 +68,7 @@ async fn each_admin_request_uses_its_own_stream() {
             store_keys: false,
             max_keys: None,
             secret_keys: false,
+            tolerance: None,
         })
         .collect();
     let expected = summaries.clone();

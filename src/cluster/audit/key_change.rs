@@ -37,6 +37,7 @@ const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
         | RequestBody::Renew { .. }
         | RequestBody::Lease { .. }
         | RequestBody::Charge(_)
+        | RequestBody::Report(_)
         | RequestBody::Wait { .. }
         | RequestBody::Abandon { .. }
         | RequestBody::Usage { .. }

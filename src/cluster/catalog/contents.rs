@@ -55,6 +55,13 @@ impl ParsedPolicies {
         })
     }
 
+    pub(super) fn has_tolerance(&self) -> bool {
+        self.set
+            .policies
+            .values()
+            .any(|policy| policy.tolerance.is_some())
+    }
+
     pub(super) fn from_set(set: &PolicySet) -> Result<Self, ConfigError> {
         Self::parse("the policies", &render_policies(set))
     }
@@ -335,6 +342,18 @@ impl Catalog {
 
     pub(super) const fn head(&self) -> &Head {
         &self.head
+    }
+
+    pub(crate) fn policy_set(&self) -> &PolicySet {
+        &self.policies.set
+    }
+
+    /// Whether these policies or earlier ones may have had a tolerance. Until then, a node with this
+    /// copy promises no reserve.
+    pub(super) fn may_have_reserves(&self) -> bool {
+        let has_history = self.version() > PolicySetVersion::FIRST;
+        self.cluster_version() >= ClusterVersion::V2
+            && (has_history || self.policies.has_tolerance())
     }
 
     pub(super) const fn policies(&self) -> &ParsedPolicies {

@@ -4,15 +4,13 @@
 //! command leaves a rollback possible. In the second, each node stores its promise. One that was
 //! rolled back in between fails this round, and one that is rolled back later refuses to start.
 //!
-//! Nodes may join meanwhile. So each node names the peers that it has admitted before its promise,
-//! and those are asked too. Any later peer must make the same promise in its handshake.
+//! A node that joins too late for the [roll call](super::roll_call) must make the same promise in
+//! its handshake.
 
-use std::collections::BTreeMap;
-
-use futures_util::future::join_all;
 use ratelimit_core::types::{ClusterVersion, NodeId, VersionRange};
 
 use super::message::Promise;
+use super::roll_call::RollCall;
 
 /// How many nodes an error names. It ends with the number of the others.
 const MAX_NAMED_NODES: usize = 8;
@@ -45,9 +43,14 @@ pub(super) async fn collect_promises<F: Future<Output = Option<Promise>>>(
     current: ClusterVersion,
     ask: impl Fn(NodeId, ClusterVersion) -> F,
 ) -> Result<ClusterVersion, FinalizeError> {
+    let ask = |node, version| {
+        let promise = ask(node, version);
+        async { promise.await.map(|it| (it.versions, it.peers)) }
+    };
+
     // Every node has already promised the current version, so asking for it changes nothing, and
     // the replies say what each node supports.
-    let survey = Round::run(local, |node| ask(node, current)).await;
+    let survey = RollCall::run(local, |node| ask(node, current)).await;
     let target = survey.newest_supported().unwrap_or(current).max(current);
     if let Some(obstacles) = survey.obstacles(|versions| versions.supported >= target) {
         return Err(FinalizeError::NotReady { target, obstacles });
@@ -56,46 +59,14 @@ pub(super) async fn collect_promises<F: Future<Output = Option<Promise>>>(
         return Ok(current);
     }
 
-    let promises = Round::run(local, |node| ask(node, target)).await;
+    let promises = RollCall::run(local, |node| ask(node, target)).await;
     if let Some(obstacles) = promises.obstacles(|versions| versions.promised >= target) {
         return Err(FinalizeError::Interrupted { target, obstacles });
     }
     Ok(target)
 }
 
-/// The replies of all nodes to one request.
-#[derive(Debug, Default)]
-struct Round {
-    replies: BTreeMap<NodeId, Option<VersionRange>>,
-    addresses: BTreeMap<NodeId, String>,
-}
-
-impl Round {
-    /// Asks `first`, then the nodes that it names, then those that they name, and so on.
-    async fn run<F: Future<Output = Option<Promise>>>(
-        first: NodeId,
-        ask: impl Fn(NodeId) -> F,
-    ) -> Self {
-        let mut round = Self::default();
-        let mut pending = vec![first];
-        while !pending.is_empty() {
-            let replies = join_all(pending.iter().copied().map(&ask)).await;
-            for (node, reply) in pending.into_iter().zip(replies) {
-                let versions = reply.as_ref().map(|promise| promise.versions);
-                round.replies.insert(node, versions);
-                if let Some(promise) = reply {
-                    round.addresses.extend(promise.peers);
-                }
-            }
-
-            let named = round.addresses.keys().copied();
-            pending = named
-                .filter(|node| !round.replies.contains_key(node))
-                .collect();
-        }
-        round
-    }
-
+impl RollCall<VersionRange> {
     fn newest_supported(&self) -> Option<ClusterVersion> {
         let replies = self.replies.values().flatten();
         replies.map(|versions| versions.supported).max()

@@ -3,12 +3,14 @@
 use ratelimit_core::protocol::admin::PolicyTag;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{ClusterVersion, NodeId, VersionRange};
+use ratelimit_engine::escrow::{Claim, TermsByPolicy};
 use serde::{Deserialize, Serialize};
 
 use super::contents::{Author, RawCatalog};
+use super::roll_call::Peers;
 use crate::revision::PolicySetVersion;
 
-/// `Copy` and `Promise` are for any node, and the others for the owner of the catalog's slot.
+/// `Copy`, `Promise` and `HoldReserves` are for any node, and the others for the owner of the catalog's slot.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
     /// Reads the receiver's copy.
@@ -20,6 +22,8 @@ pub(super) enum Request {
     Finalize,
     /// Has the receiver promise this version, if it supports it.
     Promise(ClusterVersion),
+    /// Has the receiver keep the reserves of these terms. It needs cluster version 2.
+    HoldReserves(TermsByPolicy),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,14 +55,23 @@ pub(super) enum Response {
     },
     Text(Option<String>),
     Promised(Promise),
+    Holding(Box<Holding>),
+}
+
+/// A node's state after a [`Request::HoldReserves`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Holding {
+    /// All reserves that it keeps.
+    pub(super) held: TermsByPolicy,
+    pub(super) claim: Claim,
+    pub(super) peers: Peers,
 }
 
 /// A node's state after a [`Request::Promise`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Promise {
     pub(super) versions: VersionRange,
-    /// The ids and addresses of all nodes that it may have admitted before its promise.
-    pub(super) peers: Vec<(NodeId, String)>,
+    pub(super) peers: Peers,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -257,6 +257,12 @@ pub(super) fn evaluate(
         let reason = format!("nothing was applied: {NO_POLICIES_MESSAGE}");
         return Err(WireError::CommandRefused { reason });
     }
+    if policies.has_tolerance() && current.cluster_version() < ClusterVersion::V2 {
+        let reason = "nothing was applied: the previous release cannot read `tolerance`; finish \
+                      the upgrade with `ratelimitctl cluster finalize` first"
+            .to_owned();
+        return Err(WireError::CommandRefused { reason });
+    }
 
     let next = current.with_policies(policies, change.author.clone());
     Ok((next, Outcome::Changed))

@@ -1,5 +1,6 @@
 //! The catalog's interface on every node. It passes changes to the owner of the catalog's slot.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use ratelimit_core::protocol::admin::{ActivePolicies, PolicyFileState, PolicyTag
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::snapshot::{SnapshotChunk, SnapshotRequest};
 use ratelimit_core::types::{ClusterVersion, NodeId, Slot};
+use ratelimit_engine::escrow::{Claim, TermsByPolicy};
 use ratelimit_engine::{Engine, PromiseError, clock};
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
@@ -20,10 +22,13 @@ use super::file::{
     check_length,
 };
 use super::finalize::collect_promises;
-use super::message::{Obstacle, Outcome, PolicyChange, Promise, Request, RequestError, Response};
+use super::message::{
+    Holding, Obstacle, Outcome, PolicyChange, Promise, Request, RequestError, Response,
+};
 use super::orphans::OrphanGuard;
 use super::owner::{self, CatalogOwner};
 use super::peers::PeerRevisions;
+use super::roll_call::RollCall;
 use crate::audit::admin_change;
 use crate::options::{ClusterOptions, LoadedPolicyFile};
 use crate::peer::{SnapshotClient, SnapshotStreamError};
@@ -221,7 +226,9 @@ impl CatalogService {
         }
         match self.ask_owner_with_retries(&Request::Text(version)).await? {
             Response::Text(text) => Ok(text),
-            Response::Catalog { .. } | Response::Promised(_) => Err(WireError::ResponseLost),
+            Response::Catalog { .. } | Response::Promised(_) | Response::Holding(_) => {
+                Err(WireError::ResponseLost)
+            }
         }
     }
 
@@ -386,9 +393,19 @@ impl CatalogService {
     /// Installs the copy of `peer`, if it is newer.
     pub(crate) async fn fetch(&self, peer: NodeId) -> Result<(), WireError> {
         let response = self.ask_peer(peer, &Request::Copy).await;
-        self.adopt(response.map_err(|_| WireError::Unavailable)?)
-            .await
-            .map(drop)
+        let response = response.map_err(|_| WireError::Unavailable)?;
+        self.adopt_from(Some(peer), response).await.map(drop)
+    }
+
+    /// Has every member keep the reserves of `terms`, and returns what each claims. Returns `None`
+    /// unless all have replied.
+    pub(crate) async fn call_roll(&self, terms: &TermsByPolicy) -> Option<BTreeMap<NodeId, Claim>> {
+        let ask = |node| async move {
+            let holding = self.ask_to_hold(node, terms).await?;
+            Some((holding.claim, holding.peers))
+        };
+        let roll_call = RollCall::run(self.engine.info().node, ask).await;
+        roll_call.into_complete()
     }
 
     /// Answers a peer's encoded request.
@@ -419,6 +436,11 @@ impl CatalogService {
             Request::SetReplicas(replicas) => self.owner.set_replicas(*replicas).await?,
             Request::Finalize => self.finalize_as_owner().await?,
             Request::Promise(version) => return Ok(Response::Promised(self.promise(*version)?)),
+            // New nodes tell from this node's copy whether there is anything to inherit.
+            Request::HoldReserves(_) if !self.current().may_have_reserves() => {
+                return Err(WireError::Unavailable.into());
+            }
+            Request::HoldReserves(terms) => return Ok(Response::Holding(self.hold(terms)?)),
         };
         Ok(Response::Catalog {
             catalog: catalog.to_raw(),
@@ -465,8 +487,51 @@ impl CatalogService {
         }
     }
 
-    /// Installs the catalog in a response, so that the caller's next read on this node sees it.
+    async fn ask_to_hold(&self, node: NodeId, terms: &TermsByPolicy) -> Option<Box<Holding>> {
+        if node == self.engine.info().node {
+            return self.hold(terms).ok();
+        }
+        match self
+            .ask_peer(node, &Request::HoldReserves(terms.clone()))
+            .await
+        {
+            Ok(Response::Holding(holding)) => Some(holding),
+            _ => None,
+        }
+    }
+
+    fn hold(&self, terms: &TermsByPolicy) -> Result<Box<Holding>, WireError> {
+        let (client, _) = self.network.get().ok_or(WireError::Unavailable)?;
+        let escrow = self.engine.escrow();
+        let promised = escrow.reserves().promise(terms, self.engine.policies());
+        promised.map_err(|_| WireError::StorageFailed)?;
+        Ok(Box::new(Holding {
+            held: escrow.reserves().held(),
+            claim: escrow.claim(),
+            peers: client.known_nodes(),
+        }))
+    }
+
+    /// Makes a new node keep the reserves that a `member` has promised, before it can own a key.
+    async fn inherit_reserves(&self, member: Option<NodeId>) -> Result<(), WireError> {
+        let member = member.ok_or(WireError::Unavailable)?;
+        let holding = self.ask_to_hold(member, &TermsByPolicy::default()).await;
+        self.hold(&holding.ok_or(WireError::Unavailable)?.held)
+            .map(drop)
+    }
+
+    /// Installs the catalog in the owner's response, so that the caller's next read on this node
+    /// sees it.
     async fn adopt(&self, response: Response) -> Result<(Arc<Catalog>, Outcome), WireError> {
+        let owner = self.forwarder.map().owner(Slot::SYSTEM);
+        self.adopt_from(owner, response).await
+    }
+
+    async fn adopt_from(
+        &self,
+        sender: Option<NodeId>,
+        response: Response,
+    ) -> Result<(Arc<Catalog>, Outcome), WireError> {
         let Response::Catalog {
             catalog: raw,
             outcome,
@@ -479,6 +544,9 @@ impl CatalogService {
             return Ok((current, outcome));
         }
         let catalog = copy::parse(raw).await?;
+        if !current.is_fetched() && catalog.may_have_reserves() {
+            self.inherit_reserves(sender).await?;
+        }
         self.copy.install(&catalog).await?;
         self.update_staleness();
         Ok((Arc::new(catalog), outcome))

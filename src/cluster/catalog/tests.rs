@@ -420,6 +420,7 @@ fn encodings_match_their_golden_vectors() {
     SerdeFormats::default()
         .check::<RawCatalog>("disk/catalog")
         .check::<FileProgress>("disk/policy-file-progress")
+        .check::<ratelimit_engine::escrow::TermsByPolicy>("disk/reserves")
         .check::<Request>("peer/catalog-request")
         .check::<Result<Response, RequestError>>("peer/catalog-response")
         .check::<WireError>("client/error")

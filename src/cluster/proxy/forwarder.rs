@@ -215,7 +215,7 @@ impl Forwarder {
         *self.unresponsive.write() = neighbours;
     }
 
-    pub(super) fn is_unresponsive(&self, node: NodeId) -> bool {
+    pub(crate) fn is_unresponsive(&self, node: NodeId) -> bool {
         self.unresponsive.read().contains(&node)
     }
 
@@ -284,7 +284,7 @@ impl Forwarder {
         self.removed.load(Ordering::Acquire)
     }
 
-    fn is_partitioned(&self) -> bool {
+    pub(crate) fn is_partitioned(&self) -> bool {
         self.partitioned.load(Ordering::Acquire)
     }
 

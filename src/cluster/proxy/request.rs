@@ -229,6 +229,7 @@ impl Request for Command {
             RequestBody::Refund { .. }
             | RequestBody::RefundOldest { .. }
             | RequestBody::Charge(_)
+            | RequestBody::Report(_)
             | RequestBody::Reset { .. }
             | RequestBody::SetOverride { .. }
             | RequestBody::PatchOverride { .. }

@@ -12,6 +12,7 @@ mod redundancy;
 mod render;
 #[cfg(test)]
 mod tests;
+mod tolerance;
 
 use std::path::{Path, PathBuf};
 

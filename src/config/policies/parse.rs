@@ -20,6 +20,7 @@ use super::ambiguity::{entry_without_braces, is_stray_limit, is_stray_override};
 use super::file_overrides::FileOverrideTarget;
 use super::reader::{TomlField, TomlTable};
 use super::redundancy::{ineffective_block, redundant_limits};
+use super::tolerance::read_tolerance;
 use super::{MAX_POLICY_TEXT_BYTES, render_policies};
 use crate::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
 use crate::source::{Reporter, SourceFile, Span};
@@ -49,6 +50,7 @@ pub(super) const POLICY_KEYS: &[&str] = &[
     "limits",
     "on_failure",
     "durability",
+    "tolerance",
     "shadow",
     "timezone",
     "block_for",
@@ -281,6 +283,9 @@ impl<'a> PolicyParser<'a> {
             && let Some((message, hint)) = ineffective_block(&policy)
         {
             self.reporter.warn(&field.span, message, Some(hint));
+        }
+        if let Some(field) = table.get("tolerance") {
+            policy.tolerance = read_tolerance(&field, &policy, self.reporter);
         }
         Some(policy)
     }

@@ -12,7 +12,7 @@ use super::pattern::KeyPattern;
 use crate::units::format_duration;
 
 /// Renders `set` as a `limits.toml` that parses to the same set. Defaults are written explicitly,
-/// except those of `durability`, `timezone`, `block_for`, `max_pause`, `max_ttl`, `max_keys`,
+/// except those of `durability`, `tolerance`, `timezone`, `block_for`, `max_pause`, `max_ttl`, `max_keys`,
 /// `store_keys` and `secret_keys`, which most policies lack, and of `max_inline_pause`.
 pub fn render_policies(set: &PolicySet) -> String {
     LimitsToml(set).to_string()
@@ -79,6 +79,7 @@ fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Resu
         max_keys,
         store_keys,
         secret_keys,
+        tolerance,
     } = policy;
     writeln!(f, "\n[policy.{name}]")?;
     let limits = policy.limit_list().to_strings();
@@ -87,6 +88,9 @@ fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Resu
     writeln!(f, "on_failure = {}", quote(on_failure))?;
     if let Some(durability) = durability {
         writeln!(f, "durability = {}", quote(durability))?;
+    }
+    if let Some(tolerance) = tolerance {
+        writeln!(f, "tolerance = {}", quote(tolerance))?;
     }
     writeln!(f, "shadow = {shadow}")?;
     if *timezone != TimeZone::UTC {

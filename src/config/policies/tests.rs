@@ -229,7 +229,7 @@ fn reports_syntax_errors_and_unknown_keys() {
     assert_diagnostics("[policy.a]\nlimit = \"1/s\"\nmax_policies = 3\non-failure = \"deny\"\ncolour = 1", &[
         "3:1: error: unknown key `max_policies` in [policy.a] | `max_policies` belongs at the top level",
         "4:1: error: unknown key `on-failure` in [policy.a] | did you mean `on_failure`?",
-        "5:1: error: unknown key `colour` in [policy.a] | expected one of limit, limits, on_failure, durability, shadow, timezone, block_for, max_pause, max_ttl, max_keys, store_keys, secret_keys, tier, override",
+        "5:1: error: unknown key `colour` in [policy.a] | expected one of limit, limits, on_failure, durability, tolerance, shadow, timezone, block_for, max_pause, max_ttl, max_keys, store_keys, secret_keys, tier, override",
     ]);
 }
 
@@ -668,7 +668,7 @@ prop_compose! {
         Policy {
             limits, shadow_limits, on_failure, durability, shadow, exact, ranges, prefixes, tiers,
             tier_shadow_limits, timezone, block_for, max_pause, max_ttl, max_keys, store_keys,
-            secret_keys,
+            secret_keys, tolerance: None,
         }
     }
 }

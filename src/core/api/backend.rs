@@ -62,6 +62,16 @@ pub trait KeyBackend<E>: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether [`Self::grant_all_from_memory`] can ever succeed.
+    fn has_tolerance(&self) -> bool {
+        false
+    }
+
+    /// Grants all of `checks` from the backend's own copies, or else counts nothing and returns `None`.
+    fn grant_all_from_memory(&self, _checks: &[CheckRequest<'_>]) -> Option<Vec<WireDecision>> {
+        None
+    }
+
     /// Returns whether the backend logs its failed checks, so that middleware need not.
     fn logs_failures(&self) -> bool {
         false

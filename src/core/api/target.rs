@@ -71,9 +71,8 @@ impl OwnedCheck {
 
     pub fn get(&self) -> CheckRequest<'_> {
         CheckRequest {
-            target: self.target.get(),
-            cost: self.cost,
             is_credential: self.is_credential,
+            ..CheckRequest::new(self.target.get(), self.cost)
         }
     }
 }

@@ -27,12 +27,19 @@ pub enum DenialCause {
     ///
     /// In JSON it is a cause of the type `limit`, with `"reserved": true`.
     Reserved(Limit),
+    /// The cost would fit into this limit without the share that the policy's `tolerance` gives up.
+    ///
+    /// In JSON it is a cause of the type `limit`, with `"tolerance": true`.
+    Tolerance(Limit),
 }
 
 impl DenialCause {
     /// Whether this is a block or a pause, which denies every check however many permits remain.
     pub const fn is_block(self) -> bool {
-        !matches!(self, Self::Limit(_) | Self::Reserved(_))
+        !matches!(
+            self,
+            Self::Limit(_) | Self::Reserved(_) | Self::Tolerance(_)
+        )
     }
 
     /// Whether this is [`Self::Reserved`], so that the check may pass at any moment.
@@ -44,6 +51,7 @@ impl DenialCause {
     pub fn message_for_caller(self) -> String {
         match self {
             Self::Limit(limit) | Self::Reserved(limit) => format!("rate limit exceeded: {limit}"),
+            Self::Tolerance(limit) => format!("rate limit nearly reached: {limit}"),
             Self::AdminBlock | Self::PolicyBlock | Self::BlockFor => "access is blocked".to_owned(),
             Self::Pause => "access is paused".to_owned(),
         }
@@ -56,6 +64,7 @@ impl fmt::Display for DenialCause {
         match self {
             Self::Limit(limit) => write!(f, "over the limit {limit}"),
             Self::Reserved(limit) => write!(f, "open reservations fill the limit {limit}"),
+            Self::Tolerance(limit) => write!(f, "within the tolerance of the limit {limit}"),
             Self::AdminBlock => f.write_str("blocked by an admin"),
             Self::PolicyBlock => f.write_str("blocked by the policy file"),
             Self::BlockFor => f.write_str("blocked automatically after exceeding a limit"),
@@ -72,6 +81,8 @@ enum Readable {
         limit: Limit,
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         reserved: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        tolerance: bool,
     },
     AdminBlock,
     PolicyBlock,
@@ -82,9 +93,12 @@ enum Readable {
 impl From<DenialCause> for Readable {
     fn from(cause: DenialCause) -> Self {
         match cause {
-            DenialCause::Limit(limit) | DenialCause::Reserved(limit) => Self::Limit {
+            DenialCause::Limit(limit)
+            | DenialCause::Reserved(limit)
+            | DenialCause::Tolerance(limit) => Self::Limit {
                 limit,
                 reserved: cause.is_reserved(),
+                tolerance: matches!(cause, DenialCause::Tolerance(_)),
             },
             DenialCause::AdminBlock => Self::AdminBlock,
             DenialCause::PolicyBlock => Self::PolicyBlock,
@@ -97,7 +111,12 @@ impl From<DenialCause> for Readable {
 impl From<Readable> for DenialCause {
     fn from(cause: Readable) -> Self {
         match cause {
-            Readable::Limit { limit, reserved } if reserved => Self::Reserved(limit),
+            Readable::Limit {
+                limit, reserved, ..
+            } if reserved => Self::Reserved(limit),
+            Readable::Limit {
+                limit, tolerance, ..
+            } if tolerance => Self::Tolerance(limit),
             Readable::Limit { limit, .. } => Self::Limit(limit),
             Readable::AdminBlock => Self::AdminBlock,
             Readable::PolicyBlock => Self::PolicyBlock,
@@ -117,6 +136,7 @@ enum Compact {
     BlockFor,
     Pause,
     Reserved(#[serde(with = "as_numbers")] Limit),
+    Tolerance(#[serde(with = "as_numbers")] Limit),
 }
 
 impl Serialize for DenialCause {

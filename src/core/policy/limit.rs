@@ -862,6 +862,22 @@ impl Limits {
         let lifetimes = self.as_slice().iter().map(|limit| limit.lifetime_ms());
         lifetimes.max().unwrap_or(1)
     }
+
+    /// The limits less their reserves. They keep their buckets, so they fit the same counts.
+    #[cfg(feature = "internals")]
+    #[must_use]
+    pub fn without_reserve(&self, tolerance: super::Tolerance) -> Self {
+        let mut usable = self.clone();
+        for limit in &mut usable.all[..self.len] {
+            let reserve = tolerance.reserve(*limit);
+            if reserve > 0 {
+                let permits = limit.permits() - reserve;
+                limit.permits = NonZeroU64::new(permits).expect("a reserve is at most half");
+                usable.min_permits = usable.min_permits.min(permits);
+            }
+        }
+        usable
+    }
 }
 
 impl From<Limit> for Limits {

@@ -16,6 +16,7 @@ pub mod longest_prefix;
 mod override_patch;
 mod precondition;
 mod single_key;
+mod tolerance;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,6 +43,7 @@ pub use single_key::{
     OtherKeys, looks_like_other_keys, other_keys, refuse_hash_as_text, require_single_key,
 };
 use strum::{Display, IntoStaticStr, VariantArray};
+pub use tolerance::{ALLOWANCES, InvalidTolerance, Tolerance};
 
 use crate::types::DurabilityLevel;
 
@@ -155,6 +157,9 @@ pub struct Policy {
     /// By default, the keys are secret that a node takes from a header or an Envoy entry whose name
     /// means a credential, and those that callers name themselves are not.
     pub secret_keys: Option<bool>,
+    /// If set, each sliding window gives up this share of its permits, and the replicas of a key
+    /// answer most checks from memory in return. With one replica, it has no effect.
+    pub tolerance: Option<Tolerance>,
 }
 
 impl Policy {
@@ -178,6 +183,7 @@ impl Policy {
             max_keys: None,
             store_keys: false,
             secret_keys: None,
+            tolerance: None,
         }
     }
 

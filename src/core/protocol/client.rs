@@ -10,7 +10,8 @@
 use std::iter;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::ser::SerializeStruct as _;
+use serde::{Deserialize, Serialize, Serializer};
 use siphasher::sip::SipHasher13;
 use strum::{EnumString, IntoStaticStr, VariantArray};
 
@@ -20,6 +21,7 @@ use super::extensible::extensible;
 use super::frame::{FrameError, decode_extensible};
 use super::listing::{Cursor, ListEntry, ListRequest};
 use super::provisional::NeededCommit;
+use super::report::{Report, ReportOutcome};
 use super::routes::ReplicaRoutes;
 pub use super::usage::{WireBlock, WireUsage};
 use super::wire_cause::WireCause;
@@ -252,6 +254,10 @@ pub enum RequestBody<'a> {
         layer: OverrideLayer,
         expected: Box<Precondition>,
     },
+
+    /// Counts what a replica has granted from memory. Returns [`ResponseBody::Reported`]. Only a node
+    /// may send it, and it is not forwarded.
+    Report(#[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")] Vec<Report>),
 }
 
 impl<'a> RequestBody<'a> {
@@ -313,6 +319,7 @@ impl<'a> RequestBody<'a> {
             | Self::Lease { .. }
             | Self::Wait { .. }
             | Self::Charge(_)
+            | Self::Report(_)
             // Whatever has been stored for a key can be read, closed and removed.
             | Self::Refund { .. }
             | Self::RefundOldest { .. }
@@ -363,13 +370,14 @@ impl<'a> RequestBody<'a> {
             | Self::Peek(_)
             | Self::ReplicaRoutes { .. }
             | Self::List(_)
+            | Self::Report(_)
             | Self::Abandon { .. } => None,
         }
     }
 }
 
 /// A request for `cost` permits.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(remote = "Self")]
 pub struct CheckRequest<'a> {
     #[serde(borrow)]
@@ -378,8 +386,12 @@ pub struct CheckRequest<'a> {
     pub cost: u64,
     /// Set by a node that has taken the key from a header or an Envoy entry whose name means a
     /// credential. The key is then secret, unless its policy says otherwise.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub is_credential: bool,
+    /// Set for a part of an atomic check, which may have to be rolled back. Under a policy with a
+    /// `tolerance`, other checks may be granted from memory, and then have no [`Receipt`].
+    #[serde(default)]
+    pub needs_receipt: bool,
 }
 extensible!(CheckRequest<'a>);
 
@@ -390,7 +402,23 @@ impl<'a> CheckRequest<'a> {
             target,
             cost,
             is_credential: false,
+            needs_receipt: false,
         }
+    }
+
+    /// Leaves out the flags at the end that are not set, which `serde` can do only for the last.
+    #[inline]
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut fields = serializer.serialize_struct("CheckRequest", 4)?;
+        fields.serialize_field("target", &self.target)?;
+        fields.serialize_field("cost", &self.cost)?;
+        if self.is_credential || self.needs_receipt {
+            fields.serialize_field("is_credential", &self.is_credential)?;
+        }
+        if self.needs_receipt {
+            fields.serialize_field("needs_receipt", &self.needs_receipt)?;
+        }
+        fields.end()
     }
 
     /// A check under a configured policy.
@@ -706,6 +734,11 @@ pub enum ResponseBody {
     Explanation(Box<KeyExplanation>),
     /// A conditional request has changed nothing, because the layer is not as it expects.
     PreconditionFailed,
+
+    /// One outcome per report, in request order.
+    Reported(
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")] Vec<ReportOutcome>,
+    ),
 }
 
 /// What a reset has removed from a key.
@@ -800,6 +833,7 @@ impl ResponseBody {
             | Self::Page { .. }
             | Self::Explanation(_)
             | Self::PreconditionFailed
+            | Self::Reported(_)
             | Self::Paused { .. }
             | Self::RefundIgnored => Box::new(iter::empty()),
         }
@@ -843,7 +877,7 @@ pub struct WireDecision {
     /// The time until the same request would be granted.
     pub retry_after_ms: u64,
     pub source: WireSource,
-    /// `None` if nothing was counted.
+    /// `None` if nothing was counted, or if a replica has answered from memory.
     pub receipt: Option<Receipt>,
     /// What has denied the request or, with `shadow_denied`, would have. A degraded decision has
     /// no cause, and one that only a later release knows reads as none.

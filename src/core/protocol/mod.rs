@@ -37,6 +37,7 @@ pub mod provisional;
 #[warn(missing_docs, reason = "part of the public API")]
 pub mod replicas;
 pub mod replication;
+pub mod report;
 pub mod routes;
 pub mod snapshot;
 mod usage;

@@ -10,7 +10,8 @@ use strum::{Display, IntoStaticStr};
 #[derive(Display, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Source {
-    /// The key's owner, contacted directly.
+    /// The key's owner, contacted directly. Under a policy with a `tolerance`, it may be any of the
+    /// key's replicas.
     Owner,
     /// The key's owner, reached through another node.
     Forwarded,

@@ -15,7 +15,7 @@ impl ClusterVersion {
     /// The formats of the first release.
     pub const V1: Self = Self(1);
 
-    /// A slot's quarantine can record a power loss.
+    /// A slot's quarantine can record a power loss, and a policy can have a tolerance.
     pub const V2: Self = Self(2);
 
     /// The oldest version that this release supports.

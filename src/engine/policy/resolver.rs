@@ -314,6 +314,7 @@ impl Resolver {
             policy: &policy.policy,
             limits: policy.limits_for(grouped),
             budget: &policy.counters.key_budget,
+            held_tolerance: &policy.counters.held_tolerance,
             cost,
             journaled: self.is_persistent && policy.policy.durability != Some(Durability::None),
             is_inline: policy.is_inline,

@@ -259,6 +259,42 @@ impl Checker {
         deferred.indices
     }
 
+    /// Like [`Self::decide_batch`], but only for the checks that `decide_first` leaves undecided.
+    pub(crate) fn decide_rest(
+        &self,
+        checks: &[Result<ResolvedCheck<'_>, WireError>],
+        decide_first: impl Fn(usize, &ResolvedCheck<'_>) -> Option<PendingDecision>,
+        context: &DecisionContext,
+        decisions: &mut Vec<PendingDecision>,
+    ) -> Vec<usize> {
+        let start = decisions.len();
+        let mut indices = Vec::new();
+        for (index, check) in checks.iter().enumerate() {
+            let decision = check
+                .as_ref()
+                .ok()
+                .and_then(|check| decide_first(index, check));
+            if decision.is_none() {
+                indices.push(index);
+            }
+            decisions.push(decision.unwrap_or(PendingDecision::PLACEHOLDER));
+        }
+        if indices.is_empty() {
+            return indices;
+        }
+
+        let rest: Vec<_> = indices.iter().map(|&index| checks[index].clone()).collect();
+        let mut decided = Vec::new();
+        let deferred = self.decide_batch(&rest, context, &mut decided);
+        for (&index, decision) in indices.iter().zip(decided) {
+            decisions[start + index] = decision;
+        }
+        deferred
+            .into_iter()
+            .map(|position| indices[position])
+            .collect()
+    }
+
     /// Decides one check. Returns `None` if it is deferred.
     pub(crate) fn decide(
         &self,
@@ -665,6 +701,7 @@ impl Checker {
                 retry_after_ms: 0,
                 block_for: BlockForEffect::None,
                 is_reserved: false,
+                is_within_tolerance: false,
             }
         };
         let mut pending = from_verdict(
@@ -823,7 +860,7 @@ const fn needs_disk(outcome: &CheckOutcome) -> bool {
 
 /// Builds the decision for a check that its counts have decided.
 #[inline]
-fn from_verdict(
+pub(crate) fn from_verdict(
     check: &ResolvedCheck<'_>,
     mode: CheckMode,
     decided: StampedVerdict,

@@ -230,6 +230,7 @@ impl CommandHandler<'_> {
             RequestBody::Check(_)
             | RequestBody::Peek(_)
             | RequestBody::ReplicaRoutes { .. }
+            | RequestBody::Report(_)
             | RequestBody::Wait { .. }
             | RequestBody::Abandon { .. } => {
                 let reason = "the request is not a command".into();

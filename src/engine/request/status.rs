@@ -78,6 +78,7 @@ pub(crate) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
         max_keys,
         store_keys,
         secret_keys,
+        tolerance,
     } = &active.policy;
     let overrides = active.policy.overrides().count();
     let to_ms = |duration: Duration| duration.as_millis().try_into().ok();
@@ -103,5 +104,6 @@ pub(crate) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
         store_keys: *store_keys,
         max_keys: *max_keys,
         secret_keys: *secret_keys == Some(true),
+        tolerance: tolerance.map(|tolerance| tolerance.to_string()),
     }
 }

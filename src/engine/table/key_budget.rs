@@ -30,7 +30,7 @@ impl KeyBudget {
     /// Counts a new key, unless the policy has `max_keys` already or the disk has no room for it.
     #[inline]
     pub(super) fn admit(&self, max_keys: Option<u64>) -> Result<(), KeyRefusal> {
-        if max_keys.is_none() && self.disk_ceiling.load(Relaxed) == UNBOUNDED {
+        if self.is_unbounded(max_keys) {
             // The common case writes no shared memory.
             return Ok(());
         }
@@ -41,6 +41,12 @@ impl KeyBudget {
         };
         self.keys.fetch_update(Relaxed, Relaxed, increment).ok();
         admitted
+    }
+
+    /// Whether no new key is refused.
+    #[inline]
+    pub(super) fn is_unbounded(&self, max_keys: Option<u64>) -> bool {
+        max_keys.is_none() && self.disk_ceiling.load(Relaxed) == UNBOUNDED
     }
 
     /// Fails as [`Self::admit`] would, but counts nothing.

@@ -7,7 +7,7 @@ use ratelimit_core::types::{AtomicSlotSet, NodeId, SlotTime, StateId};
 
 use super::commit::CommitSequencer;
 use super::evictor::{Evictor, TableCapacity};
-use super::key::{self, LockedKey};
+use super::key::{self, LockedKey, SlotRole};
 use super::quarantines::Quarantines;
 use super::query::{KeyQuery, KeyUnavailable, NoVerdict, StampedVerdict};
 use super::slot_clocks::SlotClocks;
@@ -243,6 +243,26 @@ impl Table {
         now: SlotTime,
         query: &'a KeyQuery<'a>,
     ) -> Result<LockedKey<'a>, KeyUnavailable> {
+        self.lock_as(SlotRole::Owner, now, query)
+            .ok_or(KeyUnavailable::NotServed)
+    }
+
+    /// Locks a key for [`key::check_copy`], if its slot is served or followed.
+    pub(crate) fn lock_copy<'a>(
+        &'a self,
+        now: SlotTime,
+        query: &'a KeyQuery<'a>,
+    ) -> Option<LockedKey<'a>> {
+        self.lock_as(SlotRole::Replica, now, query)
+    }
+
+    #[inline]
+    fn lock_as<'a>(
+        &'a self,
+        role: SlotRole,
+        now: SlotTime,
+        query: &'a KeyQuery<'a>,
+    ) -> Option<LockedKey<'a>> {
         LockedKey::acquire(
             &self.stripes,
             &self.evictor,
@@ -250,7 +270,7 @@ impl Table {
             &self.wall_clock,
             query,
             now,
+            role,
         )
-        .ok_or(KeyUnavailable::NotServed)
     }
 }

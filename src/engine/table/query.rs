@@ -11,6 +11,7 @@ use ratelimit_core::protocol::error::KeyRefusal;
 use ratelimit_core::types::{Grant, RefundTag, ReservationId, SlotTime, StateId};
 
 use super::key_budget::KeyBudget;
+use crate::escrow::HeldTolerance;
 
 /// Identifies a key's state and the limits that apply to it.
 #[derive(Debug, Clone, Copy)]
@@ -23,6 +24,8 @@ pub struct KeyQuery<'a> {
     pub(crate) limits: &'a Limits,
     /// Decides whether a check may create the key.
     pub(crate) budget: &'a KeyBudget,
+    /// Says which reserve the key's sliding windows keep.
+    pub(crate) held_tolerance: &'a HeldTolerance,
     /// The number of permits requested.
     pub(crate) cost: u64,
     /// Whether the policy needs its changes in the WAL. Changes in replicated slots always go

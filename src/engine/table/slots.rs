@@ -88,6 +88,13 @@ impl<'a> Slots<'a> {
         self.stripes.lock(slot).slots().position(slot)
     }
 
+    /// Like [`Self::position`], but `None` unless the slot is served.
+    pub(crate) fn served_position(self, slot: Slot) -> Option<Position> {
+        let stripe = self.stripes.lock(slot);
+        let slots = stripe.slots();
+        slots.is_served(slot).then(|| slots.position(slot))
+    }
+
     /// The clock of every local slot, and the log position that it would recover after a crash,
     /// given that the commits up to `appended_seq` are in the WAL.
     pub(crate) fn durable_positions(self, appended_seq: u64) -> Vec<SlotPosition> {

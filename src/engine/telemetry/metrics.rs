@@ -7,6 +7,7 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::telemetry::HistogramSnapshot;
 use strum::{IntoStaticStr, VariantArray};
 
+use crate::escrow::HeldTolerance;
 use crate::response::CheckResult;
 use crate::table::KeyBudget;
 
@@ -36,6 +37,8 @@ impl DegradedReason {
 pub struct PolicyMetrics {
     pub policy: String,
     pub allowed: u64,
+    /// The part of `allowed` that this node has granted from memory, under a tolerance.
+    pub from_memory: u64,
     pub denied: u64,
     /// The part of `denied` whose keys are blocked.
     pub blocked: u64,
@@ -138,7 +141,9 @@ impl EngineCounters {
 #[derive(Debug, Default)]
 pub(crate) struct PolicyCounters {
     pub(crate) key_budget: KeyBudget,
+    pub(crate) held_tolerance: HeldTolerance,
     allowed: AtomicU64,
+    from_memory: AtomicU64,
     denied: AtomicU64,
     blocked: AtomicU64,
     shadow_denied: AtomicU64,
@@ -160,6 +165,7 @@ impl PolicyCounters {
         PolicyMetrics {
             policy: policy.to_owned(),
             allowed: load(&self.allowed),
+            from_memory: load(&self.from_memory),
             denied: load(&self.denied) + blocked,
             blocked,
             shadow_denied: load(&self.shadow_denied),
@@ -174,6 +180,10 @@ impl PolicyCounters {
             overrides_deleted: load(&self.overrides_deleted),
             usages_set: load(&self.usages_set),
         }
+    }
+
+    pub(crate) fn record_from_memory(&self) {
+        self.from_memory.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn record_block_started(&self) {

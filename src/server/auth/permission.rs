@@ -54,6 +54,7 @@ impl<'a> Permission<'a> {
             RequestBody::RefundOldest { target, .. } if is_configured(&target.policy) => {
                 Self::ActAsNode
             }
+            RequestBody::Report(_) => Self::ActAsNode,
 
             // Only a configured policy's key needs an admin. A client may reset an inline key
             // (below), since it chooses that limit anyway.

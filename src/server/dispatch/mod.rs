@@ -40,7 +40,7 @@ use ratelimit_cluster::proxy::{CommandResponse, Hop};
 use ratelimit_core::api;
 use ratelimit_core::api::{BoxFuture, DenialHints, KeyBackend, TokenKey};
 use ratelimit_core::protocol::batch::CheckKind;
-use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{VERSIONS, Welcome};
 use ratelimit_core::runtime::containment::Contained;
@@ -49,7 +49,7 @@ use ratelimit_engine::{CheckMode, CheckResult, CommitBarrier, Resolver};
 use tokio::runtime::Handle;
 use tokio::task::yield_now;
 
-use self::activity::{ActivityRecorder, Frontend};
+use self::activity::{ActivityRecorder, CallerOutcome, CheckPolicies, Frontend};
 use self::admin::AdminRequests;
 use self::backend::{Backend, MetricsSource};
 pub(crate) use self::checks::{
@@ -343,6 +343,24 @@ impl KeyBackend<WireError> for Dispatcher {
                 }
             }
         })
+    }
+
+    fn has_tolerance(&self) -> bool {
+        let engine = self.backend().engine();
+        engine.enter(|it| it.policies().current().has_tolerance())
+    }
+
+    /// Bypasses admission control, which bounds the checks that wait. These do not.
+    fn grant_all_from_memory(&self, checks: &[CheckRequest<'_>]) -> Option<Vec<WireDecision>> {
+        let arrived = self.now();
+        let engine = self.backend().engine();
+        let grants = engine.enter(|it| it.grant_all_from_memory(checks))?;
+        let outcomes = grants
+            .iter()
+            .map(|grant| CallerOutcome::of(&Ok(grant.clone())));
+        self.recorder()
+            .record([(&CheckPolicies::of(checks), outcomes)], Some(arrived));
+        Some(grants)
     }
 
     fn denial_hints(&self) -> &DenialHints {

@@ -155,6 +155,7 @@ impl GrpcCheck {
             target: self.target.get(),
             cost,
             is_credential: self.is_credential,
+            needs_receipt: false,
         }
     }
 

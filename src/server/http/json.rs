@@ -128,6 +128,11 @@ impl JsonSchema for CauseSchema {
                     "description": "Present and true if the check would fit without the estimates \
                         of the key's open reservations. The retry time is then only a hint.",
                 },
+                "tolerance": {
+                    "type": "boolean",
+                    "description": "Present and true if the check would fit without the share of \
+                        the limit that the policy's `tolerance` gives up.",
+                },
             },
             "required": ["type"],
         })

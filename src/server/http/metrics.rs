@@ -183,10 +183,14 @@ fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetr
     let file_differs = status.policy_file != PolicyFileState::Same;
     let blocks = node.policies.iter()
         .map(|policy| ([("policy", policy.policy.as_str())], policy.blocks_started));
+    let from_memory = node.policies.iter()
+        .map(|policy| ([("policy", policy.policy.as_str())], policy.from_memory));
     let refusals = node.policies.iter()
         .map(|policy| ([("policy", policy.policy.as_str())], policy.new_keys_refused));
     out.counters("ratelimit_checks", by_policy(node, "outcome", check_outcomes),
         "Checks decided by this node, by policy and outcome. The outcome `shadow_denied` is a check that was allowed, but that a shadow limit or shadow mode would have denied. Forwarded checks are counted by their owner. An allowed check is counted even if its commit then fails. Inline policies share the label `(inline)`.")?;
+    out.counters("ratelimit_checks_from_memory", from_memory,
+        "The allowed checks that this node has answered from its own copy, because their policy has a tolerance.")?;
     out.counters("ratelimit_denials", by_policy(node, "reason", denial_reasons),
         "Rejected checks, by policy and reason: over the limit, blocked, or an outage with on_failure = deny, which callers see as an error.")?;
     out.counters("ratelimit_degraded_answers", by_policy(node, "outcome", degraded_outcomes),

@@ -194,6 +194,9 @@ impl<'policy, 'decision> DecisionView<'policy, 'decision> {
             Some(DenialCause::Reserved(limit)) => {
                 format!("policy `{policy}` allows {limit}, and open reservations leave too little")
             }
+            Some(DenialCause::Tolerance(limit)) => {
+                format!("policy `{policy}` allows {limit}, and only its tolerance is left")
+            }
             Some(DenialCause::Pause) => format!("this key is paused under policy `{policy}`"),
             Some(_) => format!("this key is blocked under policy `{policy}`"),
             None => format!("policy `{policy}` denies this request"),

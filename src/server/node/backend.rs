@@ -4,19 +4,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use ratelimit_cluster::admin::AdminApi;
 use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::controller::ClusterHandle;
 use ratelimit_cluster::proxy::{
-    BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, RequestRouter,
+    BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, RequestRouter, with_margin,
 };
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, NodeState};
-use ratelimit_core::protocol::client::{CheckRequest, RequestBody};
+use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use ratelimit_core::protocol::hello::Welcome;
 use ratelimit_core::protocol::provisional::NeededCommit;
 use ratelimit_core::runtime::containment::Critical;
 use ratelimit_core::types::{NodeId, SLOT_COUNT};
+use ratelimit_engine::escrow::receive_reports;
 use ratelimit_engine::{
     CheckMode, CommitBarrier, CommitStatus, Engine, GrantTracker, OnEvicted, PendingDecision, clock,
 };
@@ -95,6 +97,12 @@ impl Backend for NodeBackend {
     }
 
     fn command(&self, body: &RequestBody<'_>, timeout: Duration, hop: Hop) -> CommandResponse {
+        if let RequestBody::Report(reports) = body {
+            let engine = self.engine.enter(Arc::clone);
+            let outcomes = receive_reports(engine, reports.clone(), with_margin(timeout));
+            let response = Box::pin(outcomes.map(ResponseBody::Reported));
+            return CommandResponse::Deferred(critical_future(response));
+        }
         let start = |engine: &Engine, router: &RequestRouter| match former_network::start_deletion(
             engine, router, body, timeout, hop,
         ) {

@@ -44,6 +44,7 @@ fn policy_summary(name: String) -> PolicySummary {
         store_keys: false,
         max_keys: None,
         secret_keys: false,
+        tolerance: None,
     }
 }
 

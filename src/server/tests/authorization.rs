@@ -260,7 +260,7 @@ fn operations() -> Vec<(Right, Vec<Call>)> {
             QuicAdmin(AdminRequest::BackupHeader),
             QuicAdmin(AdminRequest::BackupPage(page)),
         ]),
-        (Peer, vec![Quic(Body::RefundOldest { target: key("k"), cost: 1 })]),
+        (Peer, vec![Quic(Body::RefundOldest { target: key("k"), cost: 1 }), Quic(Body::Report(vec![]))]),
         (OwnRole, vec![Http("GET /v1/token", "")]),
         (Traffic, vec![Http("GET /v1/cluster/policies/api", "")]),
         (Public, vec![

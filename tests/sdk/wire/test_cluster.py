@@ -140,7 +140,8 @@ async def test_a_refund_needs_the_tag_of_its_grant(client):
 async def test_a_node_skips_fields_that_it_does_not_know(client):
     connection = await client.connection(client.endpoint)
     new_field = string("new")
-    known_fields = varint(0) + string("api") + string("newer-client") + varint(1) + varint(0)
+    flags = varint(0) + varint(0)
+    known_fields = varint(0) + string("api") + string("newer-client") + varint(1) + flags
     check = known_fields + new_field
     reply = await connection.exchange(
         varint(200) + varint(9999) + varint(CHECK) + varint(2) + with_length(check) * 2 + new_field

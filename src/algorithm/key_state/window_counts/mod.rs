@@ -86,6 +86,7 @@ impl WindowCounts {
             retry_after_ms: 0,
             block_for: BlockForEffect::None,
             is_reserved: false,
+            is_within_tolerance: false,
         })
     }
 
@@ -142,6 +143,7 @@ impl WindowCounts {
         let usage = |(list, &limit)| LimitUsage {
             limit,
             used: self.used(list, limit, now),
+            reserve: 0,
             reset_after_ms: self.reset_after_ms(list, limit, now),
             resets_at_ms: None,
         };
@@ -172,6 +174,7 @@ impl WindowCounts {
             retry_after_ms,
             block_for: BlockForEffect::None,
             is_reserved: false,
+            is_within_tolerance: false,
         }
     }
 

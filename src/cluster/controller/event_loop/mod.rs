@@ -20,6 +20,7 @@ use ratelimit_core::types::{BootCounter, MAX_WEIGHT, MonoTime, NodeId, SLOT_COUN
 use ratelimit_engine::{Engine, clock};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
 
 use self::timers::{TICK_INTERVAL, Timers};
 use super::coordinator::Coordinator;
@@ -43,6 +44,7 @@ use super::topology::quorums;
 use super::{operator, startup, status};
 use crate::catalog::CatalogService;
 use crate::consensus::{Consensus, ConsensusConfig, ConsensusEvent};
+use crate::escrow::{SeatKeeper, start_reporter};
 use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::RosterEntry;
 use crate::gossip::swim::{Swim, SwimEvent};
@@ -99,6 +101,8 @@ pub(super) struct Controller {
     fitness: Fitness,
     cpu_meter: CpuMeter,
     relay_offers: RelayOffers,
+    seats: SeatKeeper,
+    _reporter: JoinSet<()>,
     outgoing: OutgoingTransfers,
 
     timers: Timers,
@@ -146,6 +150,9 @@ impl Controller {
             .lock()
             .clone_from(&generations);
         let cpu_meter = CpuMeter::start(&workers);
+        let seats = SeatKeeper::new(engine, &forwarder, &catalog);
+        let worker = workers.last().expect("a node has a worker");
+        let reporter = start_reporter(engine, &forwarder, worker);
         let runtimes = workers
             .into_iter()
             .map(|handle| {
@@ -195,6 +202,8 @@ impl Controller {
             engine: Arc::clone(engine),
             replicator: Arc::clone(replicator),
             relay_offers: RelayOffers::new(Arc::clone(&handle)),
+            seats,
+            _reporter: reporter,
             handle,
             streams,
             can_rejoin: options.has_other_seeds(),
@@ -326,6 +335,7 @@ impl Controller {
                 .update(&self.engine, &mut self.coordinator)
                 .await;
             self.relay_offers.update(&self.coordinator);
+            self.seats.update();
             self.drain.advance(&mut self.coordinator).await;
             self.generation
                 .advance(&self.engine, &self.coordinator, now);

@@ -223,6 +223,7 @@ impl<E: BackendError> AtomicCall<E> {
 
     /// Decides `pending` in rounds. Each round after the first retries displaced atomic checks.
     async fn run(&self, mut pending: Vec<&mut AtomicCheck<E>>) {
+        pending.retain_mut(|atomic| !self.grant_from_memory(atomic));
         let mut waiting = Vec::new();
         for _ in 0..MAX_ROUNDS {
             if pending.is_empty() {
@@ -250,6 +251,23 @@ impl<E: BackendError> AtomicCall<E> {
                 break;
             }
         }
+    }
+
+    /// Returns whether the backend has granted all parts of `atomic` by itself. A single check needs
+    /// no such step, and a reservation needs its owner.
+    fn grant_from_memory(&self, atomic: &mut AtomicCheck<E>) -> bool {
+        if atomic.parts.len() == 1 || atomic.is_reserving() || !self.backend.has_tolerance() {
+            return false;
+        }
+        let checks: Vec<_> = atomic.parts.iter().map(Part::request).collect();
+        let Some(grants) = self.backend.grant_all_from_memory(&checks) else {
+            return false;
+        };
+        for (part, grant) in atomic.parts.iter_mut().zip(grants) {
+            part.begin_request();
+            part.finish_request(self.receive(part, Ok((grant, None))));
+        }
+        true
     }
 
     /// Decides every part of `atomics`, and rolls back those that are not allowed.
@@ -520,6 +538,10 @@ impl<E: BackendError> AtomicCheck<E> {
             part_of_check.push(part);
         }
 
+        let has_several = parts.len() > 1;
+        for part in &mut parts {
+            part.needs_receipt = has_several;
+        }
         Ok(Self {
             parts,
             part_of_check,

@@ -18,6 +18,8 @@ pub(super) struct Part<E> {
     pub(super) target: OwnedTarget,
     pub(super) cost: u64,
     pub(super) is_credential: bool,
+    /// Whether another part of its call can cause its rollback.
+    pub(super) needs_receipt: bool,
     /// `None` for a plain check.
     pub(super) reservation: Option<ReservationTerms>,
     /// The reservation to make if the key has a concurrency limit, for a part whose cost is final.
@@ -62,6 +64,7 @@ impl<E: BackendError> Part<E> {
             target: OwnedTarget::new(&check.target),
             cost: check.cost,
             is_credential: check.is_credential,
+            needs_receipt: false,
             reservation: None,
             permit: None,
             is_hinted: false,
@@ -78,6 +81,7 @@ impl<E: BackendError> Part<E> {
             target: self.target.get(),
             cost: self.cost,
             is_credential: self.is_credential,
+            needs_receipt: self.needs_receipt,
         }
     }
 

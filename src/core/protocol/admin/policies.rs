@@ -117,6 +117,9 @@ pub struct PolicySummary {
     pub max_keys: Option<u64>,
     /// Whether its keys are shown and stored as hashes.
     pub secret_keys: bool,
+    /// The share of each window that it gives up for answers from memory, as in `3%`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tolerance: Option<String>,
 }
 extensible!(PolicySummary);
 

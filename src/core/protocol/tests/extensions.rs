@@ -114,9 +114,10 @@ fn an_unknown_error_fails_only_its_check_and_never_fails_open() {
 #[test]
 fn unknown_fields_of_a_request_and_of_its_checks_are_ignored() {
     let expected = ["one", "two"].map(|key| CheckRequest::named("api", key, 1));
-    // A writer that has a further field no longer leaves out `is_credential`.
+    // A writer that has a further field no longer leaves out the flags.
     let with_all_fields = |check: &CheckRequest<'_>| {
-        encode(&(&check.target, check.cost, check.is_credential, NEW_FIELD))
+        let flags = (check.is_credential, check.needs_receipt);
+        encode(&(&check.target, check.cost, flags, NEW_FIELD))
     };
     let sent: Vec<_> = expected.iter().map(with_all_fields).collect();
     let frame = encode(&(7_u64, 100_u32, FIRST_VARIANT, sent, NEW_FIELD));

@@ -64,7 +64,8 @@ const _: fn(DenialCause) = |cause| match cause {
     | DenialCause::PolicyBlock
     | DenialCause::BlockFor
     | DenialCause::Pause
-    | DenialCause::Reserved(_) => {}
+    | DenialCause::Reserved(_)
+    | DenialCause::Tolerance(_) => {}
 };
 
 #[test]
@@ -75,6 +76,17 @@ fn a_forwarded_check_says_that_its_key_is_a_credential() {
     };
     let bytes = postcard::to_stdvec(&check).unwrap();
     assert_golden("peer/check", "credential", &bytes);
+    assert_eq!(postcard::from_bytes(&bytes), Ok(check));
+}
+
+#[test]
+fn a_part_of_an_atomic_check_says_that_it_needs_a_receipt() {
+    let check = CheckRequest {
+        needs_receipt: true,
+        ..CheckRequest::named("api", "k", 1)
+    };
+    let bytes = postcard::to_stdvec(&check).unwrap();
+    assert_golden("peer/check", "needs a receipt", &bytes);
     assert_eq!(postcard::from_bytes(&bytes), Ok(check));
 }
 

@@ -210,7 +210,7 @@ fn describe_policy(policy: &Policy) -> Vec<String> {
 }
 
 /// The name and value of each setting of a policy, other than its limits.
-fn settings(policy: &Policy) -> [(&'static str, String); 10] {
+fn settings(policy: &Policy) -> [(&'static str, String); 11] {
     // Without `..`, so that a new field does not compile until it is handled here.
     // `diff_policy` compares the limits, the tiers and the file overrides.
     let Policy {
@@ -231,6 +231,7 @@ fn settings(policy: &Policy) -> [(&'static str, String); 10] {
         max_keys,
         store_keys,
         secret_keys,
+        tolerance,
     } = policy;
     let shadow = if *shadow {
         "true (no limit denies)"
@@ -242,6 +243,7 @@ fn settings(policy: &Policy) -> [(&'static str, String); 10] {
     [
         ("on_failure", on_failure.to_string()),
         ("durability", durability),
+        ("tolerance", or_none(*tolerance)),
         ("shadow", shadow.to_owned()),
         ("timezone", timezone.to_string()),
         ("block_for", or_none(block_for.map(format_duration))),

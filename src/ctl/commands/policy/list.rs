@@ -91,9 +91,11 @@ fn notes(policy: &PolicySummary) -> String {
         store_keys,
         max_keys,
         secret_keys,
+        tolerance,
     } = policy;
     let notes = [
         shadow.then(|| "shadow".to_owned()),
+        tolerance.as_ref().map(|share| format!("tolerance {share}")),
         (timezone != "UTC").then(|| timezone.clone()),
         block_for_ms.map(|ms| format!("block_for {}", duration(ms))),
         max_pause_ms.map(|ms| format!("max_pause {}", duration(ms))),

@@ -6,16 +6,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
+use parking_lot::Mutex;
 use ratelimit_core::policy::address::{is_address, longest_range};
 use ratelimit_core::policy::descriptors::{DescriptorRule, DescriptorRules, RuleAction};
 use ratelimit_core::policy::longest_prefix::longest_prefix;
-use ratelimit_core::policy::{Durability, Limits, MAX_POLICY_NAME_BYTES, Policy, PolicySet};
+use ratelimit_core::policy::{
+    Durability, Limits, MAX_POLICY_NAME_BYTES, Policy, PolicySet, Tolerance,
+};
 use ratelimit_core::protocol::client::{Namespace, PolicyRef};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{KeyHash, RawKeyHash, Slot};
 
 use crate::clock::boot_now_ms;
+use crate::escrow::Terms;
 use crate::policy::credentials::CredentialPolicies;
 use crate::response::{CommitBarrier, FailsOpen};
 use crate::telemetry::metrics::{PolicyCounters, PolicyMetrics};
@@ -37,6 +41,8 @@ pub struct ActivePolicy {
     pub(crate) trial_started_ms: Option<u64>,
     /// Whether the policy, a tier or a file override has a concurrency limit.
     pub(crate) has_concurrency_limit: bool,
+    /// `None` unless its checks may be answered from memory.
+    pub(crate) terms: Option<Terms>,
     /// Whether `secret_keys` is on only because an Envoy rule counts credentials.
     pub(crate) is_secret_by_default: bool,
     /// All inline policies share one set of counters.
@@ -59,6 +65,7 @@ impl ActivePolicy {
             name: name.to_owned(),
             hash: hasher.policy(name),
             trial_started_ms: has_shadow_limits.then(boot_now_ms),
+            terms: Terms::of(&policy),
             policy,
             is_inline,
             has_concurrency_limit,
@@ -137,6 +144,10 @@ impl ActivePolicy {
 
 /// A snapshot of the configured policies.
 #[derive(Debug, Default)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "independent facts about the policies"
+)]
 pub struct PolicySnapshot {
     by_name: BTreeMap<String, Arc<ActivePolicy>>,
     max_policies: usize,
@@ -144,6 +155,7 @@ pub struct PolicySnapshot {
     max_inline_pause: Option<Duration>,
     descriptors: Arc<DescriptorRules>,
     has_shadow_limits: bool,
+    has_tolerance: bool,
     /// Whether any Envoy rule names a policy whose keys are all secret.
     has_secret_descriptors: bool,
     /// Whether the cluster may have newer policies.
@@ -223,6 +235,11 @@ impl PolicySnapshot {
         self.has_shadow_limits
     }
 
+    /// Whether the checks of any policy may be answered from memory.
+    pub const fn has_tolerance(&self) -> bool {
+        self.has_tolerance
+    }
+
     /// All policies, sorted by name.
     pub fn all(&self) -> impl ExactSizeIterator<Item = &Arc<ActivePolicy>> {
         self.by_name.values()
@@ -273,6 +290,8 @@ pub struct PolicyRegistry {
     current: ArcSwap<PolicySnapshot>,
     /// Shared by all inline policies, because there is no bound on their names.
     inline_counters: Arc<PolicyCounters>,
+    /// By name, even if no such policy is active. Locked while the policies are replaced.
+    held_tolerances: Mutex<BTreeMap<String, Tolerance>>,
 }
 
 impl PolicyRegistry {
@@ -281,6 +300,7 @@ impl PolicyRegistry {
             hasher,
             current: ArcSwap::default(),
             inline_counters: Arc::default(),
+            held_tolerances: Mutex::default(),
         }
     }
 
@@ -307,8 +327,19 @@ impl PolicyRegistry {
         }
     }
 
+    /// Sets the tolerances whose reserves the policies of these names keep, now or once they exist.
+    pub(crate) fn set_held_tolerances(&self, tolerances: BTreeMap<String, Tolerance>) {
+        let mut held = self.held_tolerances.lock();
+        *held = tolerances;
+        for active in self.current().all() {
+            let tolerance = held.get(&active.name).copied();
+            active.counters.held_tolerance.set(tolerance);
+        }
+    }
+
     /// Replaces the configured policies.
     pub(crate) fn replace(&self, set: &PolicySet) {
+        let held = self.held_tolerances.lock();
         let previous = self.current();
         let with_credentials: BTreeSet<&str> = counting_rules(set)
             .filter_map(|(policy, rule)| rule.counts_credentials().then_some(policy))
@@ -328,6 +359,7 @@ impl PolicyRegistry {
                     active.trial_started_ms = old.trial_started_ms;
                 }
             }
+            active.counters.held_tolerance.set(held.get(name).copied());
             by_name.insert(name.clone(), Arc::new(active));
         }
         let is_secret = |active: &Arc<ActivePolicy>| active.policy.secret_keys == Some(true);
@@ -337,6 +369,7 @@ impl PolicyRegistry {
             has_shadow_limits: by_name
                 .values()
                 .any(|policy| policy.trial_started_ms.is_some()),
+            has_tolerance: by_name.values().any(|policy| policy.terms.is_some()),
             has_secret_descriptors,
             by_name,
             max_policies: set.max_policies,

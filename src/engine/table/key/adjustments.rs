@@ -11,7 +11,7 @@ use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
 use super::names::Access;
 use super::quarantine::{self, QuarantineLeft};
-use super::{blocks, checks, conversion, outcomes, overrides, records};
+use super::{blocks, checks, conversion, copies, outcomes, overrides, records};
 use crate::table::query::{
     AppliedCharge, AppliedUpdate, CheckOutcome, KeyUnavailable, KeyUpdate, NoVerdict, UpdateError,
 };
@@ -95,6 +95,43 @@ pub(crate) fn charge(key: &mut LockedKey<'_>) -> Result<AppliedCharge, UpdateErr
         }
         Err(cause) => return Err(cause.into()),
     };
+    let (verdict, commit_seq) = count_in_full(key, index, &effective);
+    key.stripe.count_decision(true);
+    Ok(AppliedCharge {
+        outcome: charge_outcome(key, verdict, limits),
+        commit_seq,
+        durability: key.query.policy.durability_for(limits),
+    })
+}
+
+/// Like [`charge`], for permits that a replica has granted from memory. Returns their commit, and how
+/// durable it must be, only if they now count under the `windows` that they were granted under.
+pub(crate) fn count_report(
+    key: &mut LockedKey<'_>,
+    windows: u64,
+) -> Result<Option<(u64, Durability)>, UpdateError> {
+    let found = key.find()?;
+    let effective = EffectiveLimits::beneath_block(key, found);
+    let limits = effective.limits();
+    quarantine::expire_or_refuse(key, found, &effective)?;
+    if !limits.is_counted() {
+        return Ok(None);
+    }
+    let index = records::open_for_counting(key, found, &effective)?;
+    let (_, commit_seq) = count_in_full(key, index, &effective);
+    let commit_seq =
+        commit_seq.filter(|_| copies::hash_of_windows(key.query.id, limits) == windows);
+    Ok(commit_seq.map(|seq| (seq, key.query.policy.durability_for(limits))))
+}
+
+/// Counts the query's cost, whether or not it fits. Returns its commit too.
+fn count_in_full(
+    key: &mut LockedKey<'_>,
+    index: RecordIndex,
+    effective: &EffectiveLimits<'_>,
+) -> (Verdict, Option<u64>) {
+    let limits = effective.limits();
+    let cost = key.query.cost;
     let verdict = key
         .stripe
         .modify(index, |state| state.charge(limits, cost, effective.context));
@@ -107,14 +144,7 @@ pub(crate) fn charge(key: &mut LockedKey<'_>) -> Result<AppliedCharge, UpdateErr
     } else {
         StateFlags::NEEDS_FULL_COMMIT
     };
-    let commit_seq = key.record_change(index, flags);
-
-    key.stripe.count_decision(true);
-    Ok(AppliedCharge {
-        outcome: charge_outcome(key, verdict, limits),
-        commit_seq,
-        durability: key.query.policy.durability_for(limits),
-    })
+    (verdict, key.record_change(index, flags))
 }
 
 /// Whether a charge has fitted, unless its key is blocked.

@@ -55,7 +55,7 @@ pub(crate) fn check_prefetched(
     }
 
     let limits = key.query.limits;
-    let context = key.now.into();
+    let context = key.context();
     let keeps_name = key.query.policy.store_keys;
     if !record.state.fits(limits, keeps_name, key.now) || key.query.trial_started_ms.is_some() {
         return None;

@@ -21,7 +21,7 @@ impl<'a> EffectiveLimits<'a> {
         let without_context = |policy_limits| Self {
             policy_limits,
             override_limits: None,
-            context: key.now.into(),
+            context: key.context(),
         };
         let state = key.state(index);
         if !state.has_layers() && !state.has_quota() && key.query.limits.is_windows_only() {
@@ -40,7 +40,7 @@ impl<'a> EffectiveLimits<'a> {
         let mut effective = Self {
             policy_limits: settings.tier.map_or(key.query.limits, |(_, limits)| limits),
             override_limits: settings.limits.cloned().map(Box::new),
-            context: key.now.into(),
+            context: key.context(),
         };
 
         if effective.limits().needs_wall_time() || key.state(index).has_quota() {

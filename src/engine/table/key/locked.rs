@@ -2,7 +2,8 @@
 
 use std::sync::{Arc, OnceLock};
 
-use ratelimit_algorithm::{CounterSpec, KeyState, Layers, WallClock, WallTime};
+use ratelimit_algorithm::{CounterSpec, KeyState, Layers, LimitContext, WallClock, WallTime};
+use ratelimit_core::policy::Tolerance;
 use ratelimit_core::types::{RefundTag, SlotTime};
 
 use crate::table::commit::CommitSequencer;
@@ -11,19 +12,29 @@ use crate::table::query::{KeyQuery, KeyUnavailable};
 use crate::table::stripe::record_map::{RecordIndex, StateFlags};
 use crate::table::stripes::{StripeGuard, Stripes};
 
+/// What a node must be for a slot, so that it may use a key.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::table) enum SlotRole {
+    Owner,
+    /// Its owner, or a node that follows the owner. It must not change the key.
+    Replica,
+}
+
 /// Exclusive access to one key in a served slot. The slot cannot be frozen while this exists.
 pub(crate) struct LockedKey<'a> {
     pub(super) stripe: StripeGuard<'a>,
     pub(super) query: &'a KeyQuery<'a>,
     /// The slot's time.
     pub(super) now: SlotTime,
+    /// Read once, so that all steps of an operation keep the same reserve.
+    tolerance: Option<Tolerance>,
     evictor: &'a Evictor,
     commits: &'a CommitSequencer,
     wall_clock: &'a OnceLock<Arc<dyn WallClock>>,
 }
 
 impl<'a> LockedKey<'a> {
-    /// Locks the key's stripe. Returns `None` if its slot is not served.
+    /// Locks the key's stripe. Returns `None` if this node does not have that `role` in its slot.
     #[inline]
     pub(in crate::table) fn acquire(
         stripes: &'a Stripes,
@@ -32,17 +43,31 @@ impl<'a> LockedKey<'a> {
         wall_clock: &'a OnceLock<Arc<dyn WallClock>>,
         query: &'a KeyQuery<'a>,
         node_now: SlotTime,
+        role: SlotRole,
     ) -> Option<Self> {
         let mut stripe = stripes.lock(query.id.slot());
-        let now = stripe.served_time(query.id.slot(), node_now)?;
+        let now = match role {
+            SlotRole::Owner => stripe.served_time(query.id.slot(), node_now)?,
+            SlotRole::Replica => stripe.copied_time(query.id.slot(), node_now)?,
+        };
         Some(Self {
             stripe,
             query,
             now,
+            tolerance: query.held_tolerance.get(),
             evictor,
             commits,
             wall_clock,
         })
+    }
+
+    /// The context of a key that has only sliding windows and token buckets.
+    #[inline]
+    pub(super) fn context(&self) -> LimitContext<'a> {
+        LimitContext {
+            tolerance: self.tolerance,
+            ..self.now.into()
+        }
     }
 
     /// Finds the key's record. `Ok(None)` means that the key has no live state anywhere.

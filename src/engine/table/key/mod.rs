@@ -5,7 +5,8 @@
 //! | file | operations |
 //! |---|---|
 //! | `leases.rs`, `reservations.rs`, `waiters.rs` | checks that take more permits, settle later, or wait |
-//! | `adjustments.rs` | charges, refunds, settlements, resets, and setting the usage |
+//! | `copies.rs` | checks that a replica decides by its own copy |
+//! | `adjustments.rs` | charges, reports, refunds, settlements, resets, and setting the usage |
 //! | `overrides.rs` | overrides and pauses |
 //! | `reads.rs` | usage and inspection |
 //! | `shadow.rs` | counting under shadow limits, once one of the above is done |
@@ -26,6 +27,7 @@ mod adjustments;
 mod blocks;
 mod checks;
 mod conversion;
+mod copies;
 mod effective_limits;
 mod leases;
 mod locked;
@@ -41,11 +43,13 @@ mod waiters;
 
 #[cfg(test)]
 pub(crate) use adjustments::refund_with_current_tag;
-pub(crate) use adjustments::{charge, set_usage, update};
+pub(crate) use adjustments::{charge, count_report, set_usage, update};
 pub(crate) use blocks::known_block;
 pub(crate) use checks::{check, check_prefetched, peek};
+pub(crate) use copies::{CopyGrant, check_copy, hash_of_windows};
 pub(crate) use leases::lease;
 pub(crate) use locked::LockedKey;
+pub(super) use locked::SlotRole;
 pub(crate) use names::refresh_name;
 pub(crate) use overrides::{
     change_override, lift_denial_block, lift_inline_pause, meets, override_entries,

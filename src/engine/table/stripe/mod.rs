@@ -250,6 +250,14 @@ impl Stripe {
         self.slots.is_served(slot).then(|| self.slot_time(slot))
     }
 
+    /// Like [`Self::served_time`], but the slot may also be followed. Its time is then the last that
+    /// the owner has sent, so permits expire late.
+    pub(super) fn copied_time(&mut self, slot: Slot, node_now: SlotTime) -> Option<SlotTime> {
+        self.advance(node_now);
+        let has_copy = self.slots.is_served(slot) || self.slots.is_followed(slot);
+        has_copy.then(|| self.slot_time(slot))
+    }
+
     // Changing records
 
     /// Inserts a record whose id is not in the stripe, regardless of the table's capacity.

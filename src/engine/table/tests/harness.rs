@@ -70,12 +70,14 @@ pub(super) fn is_granted(outcome: CheckOutcome) -> bool {
 /// A journaled query for one permit.
 pub(super) fn query(limits: &Limits, id: StateId) -> KeyQuery<'_> {
     static BUDGET: crate::table::KeyBudget = crate::table::KeyBudget::new();
+    static NO_RESERVE: crate::escrow::HeldTolerance = crate::escrow::HeldTolerance::new();
     static POLICY: LazyLock<Policy> = LazyLock::new(|| Policy::new(Limits::UNLIMITED));
     KeyQuery {
         id,
         name: ratelimit_algorithm::KeyNameRef::default(),
         policy: &POLICY,
         budget: &BUDGET,
+        held_tolerance: &NO_RESERVE,
         limits,
         cost: 1,
         journaled: true,

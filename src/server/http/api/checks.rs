@@ -154,6 +154,7 @@ async fn decide_one(request: ApiRequest, method: Method, body: Body, mode: Check
         },
         cost: params.cost.unwrap_or(DEFAULT_COST),
         is_credential: key.is_credential,
+        needs_receipt: false,
     };
 
     if let Some(wait) = WaitParams::new(params.wait_ms, params.waited_ms)? {
@@ -386,6 +387,7 @@ fn authorized_request<'a, 'body>(
         target: PolicyKey { policy, key },
         cost: check.cost.unwrap_or(DEFAULT_COST),
         is_credential,
+        needs_receipt: false,
     })
 }
 

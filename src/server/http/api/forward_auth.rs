@@ -167,6 +167,7 @@ pub(super) async fn check(request: ApiRequest) -> ApiResult {
             },
             cost: DEFAULT_COST,
             is_credential: key.is_credential,
+            needs_receipt: false,
         })
         .collect();
 

@@ -18,9 +18,10 @@ const guard = new StaleGuard();
 export const readDenials = (target) => request("get", "/v1/denials/{policy}", keyParameters(target));
 
 /** @param {Cause} cause */
-export function describeCause({ type, limit, reserved }) {
+export function describeCause({ type, limit, reserved, tolerance }) {
   switch (type) {
     case "limit":
+      if (tolerance) return `Within the tolerance of the limit ${limit}`;
       return reserved ? `Open reservations fill the limit ${limit}` : `Over the limit ${limit}`;
     case "admin_block":
       return "Blocked by an admin";

@@ -256,6 +256,7 @@ fn inflate_cluster_view(server: &TestServer) {
         store_keys: false,
         max_keys: None,
         secret_keys: false,
+        tolerance: None,
     });
 }
 

@@ -1,0 +1,149 @@
+//! Keeps this node's claim in step with its slots and policies, and holds its roll calls.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ratelimit_core::types::{Backoff, ClusterVersion, MonoTime, Slot, SlotSet};
+use ratelimit_engine::escrow::{Claim, TermsByPolicy};
+use ratelimit_engine::{Engine, clock};
+use tokio::task::JoinSet;
+
+use crate::catalog::{Catalog, CatalogService};
+use crate::proxy::Forwarder;
+
+/// The pauses between roll calls that leave something to do. Each dials every member.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
+
+#[derive(Debug)]
+pub(crate) struct SeatKeeper {
+    engine: Arc<Engine>,
+    forwarder: Arc<Forwarder>,
+    catalog: Arc<CatalogService>,
+    /// The terms of a catalog, which take a while to collect if it has many policies.
+    terms: Option<(Arc<Catalog>, TermsByPolicy)>,
+    /// Has at most one task.
+    roll_call: JoinSet<()>,
+    backoff: Backoff,
+    next_roll_call: MonoTime,
+}
+
+impl SeatKeeper {
+    pub(crate) fn new(
+        engine: &Arc<Engine>,
+        forwarder: &Arc<Forwarder>,
+        catalog: &Arc<CatalogService>,
+    ) -> Self {
+        Self {
+            engine: Arc::clone(engine),
+            forwarder: Arc::clone(forwarder),
+            catalog: Arc::clone(catalog),
+            terms: None,
+            roll_call: JoinSet::new(),
+            backoff: BACKOFF,
+            next_roll_call: clock::mono_now(),
+        }
+    }
+
+    /// Call this several times a second, on the runtime of the peer network.
+    pub(crate) fn update(&mut self) {
+        let (claim, connected) = self.wanted();
+        let engine = Arc::clone(&self.engine);
+        let escrow = engine.escrow();
+        escrow.change_claims(|claims| claims.set_connected(connected));
+        // A failed write stops the node.
+        escrow
+            .reserves()
+            .finish_releases(engine.now(), engine.policies())
+            .ok();
+
+        self.roll_call.try_join_next();
+        if !self.roll_call.is_empty() {
+            return;
+        }
+        let has_releases = escrow.reserves().begin_releases(&claim.terms);
+        let is_settled = escrow.change_claims(|claims| {
+            claims.set_claim(claim);
+            claims.is_settled()
+        });
+
+        let now = clock::mono_now();
+        if is_settled && !has_releases {
+            self.backoff = BACKOFF;
+        } else if now >= self.next_roll_call {
+            self.next_roll_call = now.plus(self.backoff.next_delay());
+            let catalog = Arc::clone(&self.catalog);
+            self.roll_call
+                .spawn(async move { hold_roll_call(&engine, &catalog).await });
+        }
+    }
+
+    /// What this node should claim, and the slots in which it is not cut off.
+    fn wanted(&mut self) -> (Claim, SlotSet) {
+        let mut claim = Claim::default();
+        let mut connected = SlotSet::EMPTY;
+        let terms = self.active_terms();
+        if terms.is_empty() {
+            return (claim, connected);
+        }
+
+        let local = self.engine.info().node;
+        let mut is_replicated = false;
+        for slot in Slot::all() {
+            let Some(owner) = self.forwarder.map().owner_info(slot) else {
+                continue;
+            };
+            if owner.replicas.quorum() == 1 {
+                continue;
+            }
+            is_replicated = true;
+            // A learner is not among the replicas.
+            if owner.replicas.contains(local) {
+                claim.slots.insert(slot);
+                let is_cut_off = if owner.node == local {
+                    self.engine.lacks_quorum(slot)
+                } else {
+                    self.forwarder.is_unresponsive(owner.node)
+                };
+                connected.set(slot, !is_cut_off);
+            }
+        }
+
+        // With one replica, the owner answers just as quickly, and needs no reserve.
+        if is_replicated {
+            claim.terms = terms;
+        }
+        if self.forwarder.is_partitioned() || self.forwarder.is_removed() {
+            connected = SlotSet::EMPTY;
+        }
+        (claim, connected)
+    }
+
+    fn active_terms(&mut self) -> TermsByPolicy {
+        let catalog = self.catalog.current();
+        if !catalog.is_fetched() || catalog.cluster_version() < ClusterVersion::V2 {
+            return TermsByPolicy::default();
+        }
+        self.terms
+            .take_if(|(known, _)| !Arc::ptr_eq(known, &catalog));
+        let (_, terms) = self.terms.get_or_insert_with(|| {
+            let terms = TermsByPolicy::of(catalog.policy_set());
+            (catalog, terms)
+        });
+        terms.clone()
+    }
+}
+
+async fn hold_roll_call(engine: &Engine, catalog: &CatalogService) {
+    let escrow = engine.escrow();
+    let own = escrow.claim();
+    let Some(mut members) = catalog.call_roll(&own.terms).await else {
+        return tracing::debug!("a member has missed the roll call for the policies' tolerances");
+    };
+
+    let now = engine.now();
+    members.remove(&engine.info().node);
+    let mut claims: Vec<Claim> = members.into_values().collect();
+    escrow.change_claims(|own| own.on_roll_call(&claims, now));
+    claims.push(own);
+    escrow.reserves().on_roll_call(&claims, now);
+}

@@ -1,0 +1,250 @@
+//! Rule E2: the [`Ledger`] of the permits that this node has granted, and that its copy lacks.
+//!
+//! A permit is *missing* until a quorum has counted it and the copy has reached that position, or
+//! else until it has left its key's longest window. The ledger is apart from the table, so a snapshot
+//! or a change of role does not affect it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crossbeam::utils::CachePadded;
+use parking_lot::{Mutex, MutexGuard};
+use ratelimit_core::protocol::client::CheckRequest;
+use ratelimit_core::protocol::report::{Report, ReportOutcome};
+use ratelimit_core::types::{Position, Slot, SlotTime, StateId};
+use smallvec::SmallVec;
+use tokio::sync::Notify;
+
+use crate::state::state_store::StateStore;
+
+const STRIPES: usize = 16;
+
+/// Further keys go to their owners. A key stays for about two reports, so that takes over a million
+/// keys a second, or reports that fail.
+const MAX_KEYS_PER_STRIPE: usize = 4096;
+
+/// A key with so many reports that are unconfirmed, or that the copy lacks, goes to its owner.
+const MAX_REPORTS_PER_KEY: usize = 32;
+
+#[derive(Debug, Default)]
+struct Stripe {
+    keys: BTreeMap<StateId, Missing>,
+    /// The checks that have ever been added.
+    grants: u64,
+}
+
+/// The missing permits of all keys.
+#[derive(Debug)]
+pub struct Ledger {
+    states: Arc<StateStore>,
+    stripes: [CachePadded<Mutex<Stripe>>; STRIPES],
+    in_use: Notify,
+}
+
+/// The missing permits of one key.
+#[derive(Debug)]
+struct Missing {
+    /// Its permits are those that have not been sent.
+    unsent: Report,
+    /// When the latest grant leaves its window, by the node's clock.
+    lapses_at: SlotTime,
+    sent: SmallVec<[SentReport; 2]>,
+}
+
+#[derive(Debug)]
+struct SentReport {
+    round: u64,
+    permits: u64,
+    lapses_at: SlotTime,
+    stored_at: Option<Position>,
+}
+
+impl Missing {
+    /// Forgets what a copy at `position` has, and what no longer counts. Returns the rest.
+    fn refresh(&mut self, position: Position, now: SlotTime) -> u64 {
+        self.sent.retain(|sent| {
+            let is_copied = sent
+                .stored_at
+                .is_some_and(|stored_at| stored_at <= position);
+            !is_copied && sent.lapses_at > now
+        });
+        if self.lapses_at <= now {
+            self.unsent.permits = 0;
+        }
+        self.unsent.permits + self.sent.iter().map(|sent| sent.permits).sum::<u64>()
+    }
+}
+
+/// Names a report that has been sent.
+#[derive(Debug, Clone, Copy)]
+pub struct ReportId {
+    key: StateId,
+    round: u64,
+}
+
+impl ReportId {
+    pub fn slot(self) -> Slot {
+        self.key.slot()
+    }
+}
+
+/// A report to send. Its outcome belongs in [`Ledger::settle`].
+#[derive(Debug)]
+pub struct DueReport {
+    pub id: ReportId,
+    pub report: Report,
+}
+
+impl Ledger {
+    pub(super) fn new(states: &Arc<StateStore>) -> Self {
+        Self {
+            states: Arc::clone(states),
+            stripes: Default::default(),
+            in_use: Notify::new(),
+        }
+    }
+
+    /// Locks the part of the ledger that has these keys.
+    #[inline]
+    pub(super) fn lock(&self, keys: impl Iterator<Item = StateId>) -> LockedLedger<'_> {
+        let mut indices: SmallVec<[usize; 4]> = keys.map(stripe_index).collect();
+        // Always in the same order, so that two atomic checks cannot wait for each other.
+        indices.sort_unstable();
+        indices.dedup();
+        let lock = |index: usize| (index, self.stripes[index].lock());
+        LockedLedger {
+            stripes: indices.into_iter().map(lock).collect(),
+            in_use: &self.in_use,
+        }
+    }
+
+    pub(super) fn grants(&self) -> u64 {
+        self.stripes.iter().map(|stripe| stripe.lock().grants).sum()
+    }
+
+    /// Resolves once any permit is missing. For one waiter. Cancel safe.
+    pub async fn wait_until_in_use(&self) {
+        while self
+            .stripes
+            .iter()
+            .all(|stripe| stripe.lock().keys.is_empty())
+        {
+            self.in_use.notified().await;
+        }
+    }
+
+    /// Takes the permits that have not been sent, and forgets the keys that miss none. `round` must
+    /// differ between calls.
+    pub fn take_due(&self, round: u64) -> Vec<DueReport> {
+        let slots = self.states.table().slots();
+        let mut due = Vec::new();
+        for stripe in &self.stripes {
+            let mut stripe = stripe.lock();
+            let now = self.states.now();
+            stripe.keys.retain(|&key, missing| {
+                let is_missing = missing.refresh(slots.position(key.slot()), now) > 0;
+                if missing.unsent.permits > 0 {
+                    let report = missing.unsent.clone();
+                    missing.sent.push(SentReport {
+                        round,
+                        permits: std::mem::take(&mut missing.unsent.permits),
+                        lapses_at: missing.lapses_at,
+                        stored_at: None,
+                    });
+                    let id = ReportId { key, round };
+                    due.push(DueReport { id, report });
+                }
+                is_missing
+            });
+        }
+        due
+    }
+
+    /// Records what has become of a report.
+    pub fn settle(&self, id: ReportId, outcome: ReportOutcome) {
+        let mut stripe = self.stripes[stripe_index(id.key)].lock();
+        let Some(missing) = stripe.keys.get_mut(&id.key) else {
+            return;
+        };
+        let Some(index) = missing.sent.iter().position(|sent| sent.round == id.round) else {
+            return;
+        };
+        match outcome {
+            ReportOutcome::Stored(position) => missing.sent[index].stored_at = Some(position),
+            ReportOutcome::NotCounted => {
+                missing.unsent.permits += missing.sent.remove(index).permits;
+            }
+            // It stays missing for its whole window.
+            ReportOutcome::Unconfirmed => {}
+        }
+    }
+}
+
+/// A grant from memory.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct NewGrant<'a> {
+    pub(super) id: StateId,
+    pub(super) request: &'a CheckRequest<'a>,
+    /// See [`Report::windows`].
+    pub(super) windows: u64,
+    pub(super) lapses_at: SlotTime,
+}
+
+/// Exclusive access to the missing permits of some keys. It is taken before any lock of the table.
+pub(super) struct LockedLedger<'a> {
+    stripes: SmallVec<[(usize, MutexGuard<'a, Stripe>); 1]>,
+    in_use: &'a Notify,
+}
+
+impl LockedLedger<'_> {
+    /// The key's permits that a copy at `position` lacks.
+    pub(super) fn missing(&mut self, key: StateId, position: Position, now: SlotTime) -> u64 {
+        let missing = self.stripe(key).keys.get_mut(&key);
+        missing.map_or(0, |missing| missing.refresh(position, now))
+    }
+
+    /// Whether there is room for a grant under these `windows`. One report cannot cover two plans.
+    pub(super) fn accepts(&mut self, key: StateId, windows: u64) -> bool {
+        let stripe = self.stripe(key);
+        match stripe.keys.get(&key) {
+            Some(missing) => {
+                missing.unsent.windows == windows && missing.sent.len() < MAX_REPORTS_PER_KEY
+            }
+            None => stripe.keys.len() < MAX_KEYS_PER_STRIPE,
+        }
+    }
+
+    pub(super) fn add(&mut self, grant: NewGrant<'_>) {
+        let in_use = self.in_use;
+        let stripe = self.stripe(grant.id);
+        if stripe.keys.is_empty() {
+            in_use.notify_one();
+        }
+        stripe.grants += 1;
+        let request = grant.request;
+        let missing = stripe.keys.entry(grant.id).or_insert_with(|| Missing {
+            unsent: Report {
+                policy: request.target.policy.name().to_owned(),
+                key: request.target.key.to_owned(),
+                is_credential: false,
+                permits: 0,
+                windows: grant.windows,
+            },
+            lapses_at: grant.lapses_at,
+            sent: SmallVec::new(),
+        });
+        missing.unsent.is_credential |= request.is_credential;
+        missing.unsent.permits += request.cost;
+        missing.lapses_at = grant.lapses_at;
+    }
+
+    fn stripe(&mut self, key: StateId) -> &mut Stripe {
+        let index = stripe_index(key);
+        let locked = self.stripes.iter_mut().find(|(locked, _)| *locked == index);
+        &mut locked.expect("the key has been locked").1
+    }
+}
+
+fn stripe_index(key: StateId) -> usize {
+    key.slot().index() % STRIPES
+}

@@ -1,0 +1,198 @@
+//! Answering checks from memory, for policies that have a [`Tolerance`].
+//!
+//! This is an *escrow* (O'Neil, "The Escrow Transactional Method", 1986). Each replica has an
+//! allowance of A permits for a key whose limit is L, and three rules keep the limit:
+//!
+//! - **E1** Every decision, by the owner or from a copy, is made against L − 3 A. See [`reserves`].
+//! - **E2** A replica may grant from its own copy, however old, if this cost and its grants that the
+//!   copy lacks are at most A together. See [`ledger`], and [`reports`] for the owner's part.
+//! - **E3** At most three processes use the allowances within one window. See [`claims`].
+//!
+//! `src/docs/internals/tolerance.md` has the proof. The cluster crate carries the messages.
+
+mod claims;
+mod ledger;
+mod reports;
+mod reserves;
+mod terms;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use ratelimit_core::policy::{BUCKETS_PER_WINDOW, Tolerance};
+use ratelimit_core::protocol::client::CheckRequest;
+use ratelimit_core::runtime::simulation;
+use ratelimit_core::types::SlotTime;
+use smallvec::SmallVec;
+
+use self::claims::Seats;
+pub use self::claims::{Claim, Claims};
+pub use self::ledger::{DueReport, Ledger, ReportId};
+use self::ledger::{LockedLedger, NewGrant};
+pub use self::reports::receive_reports;
+pub(crate) use self::reserves::HeldTolerance;
+pub use self::reserves::Reserves;
+pub(crate) use self::terms::Terms;
+pub use self::terms::TermsByPolicy;
+use crate::request::check::{ResolvedCheck, from_verdict};
+use crate::response::{CheckMode, PendingDecision};
+use crate::state::state_store::StateStore;
+use crate::storage::store::{StoreError, StoreOp};
+use crate::table::key::{self, CopyGrant};
+
+/// One node's part in the escrows of all keys.
+#[derive(Debug)]
+pub struct Escrow {
+    states: Arc<StateStore>,
+    reserves: Reserves,
+    claims: Mutex<Claims>,
+    /// What `claims` currently allow. Checks read it without a lock.
+    seats: ArcSwap<Seats>,
+    ledger: Ledger,
+}
+
+impl Escrow {
+    pub(crate) fn load(states: &Arc<StateStore>) -> Result<Self, StoreError> {
+        Ok(Self {
+            states: Arc::clone(states),
+            reserves: Reserves::load(states)?,
+            claims: Mutex::default(),
+            seats: ArcSwap::default(),
+            ledger: Ledger::new(states),
+        })
+    }
+
+    pub const fn reserves(&self) -> &Reserves {
+        &self.reserves
+    }
+
+    pub const fn ledger(&self) -> &Ledger {
+        &self.ledger
+    }
+
+    /// The checks that have been granted from memory since the process started.
+    pub(crate) fn grants(&self) -> u64 {
+        self.ledger.grants()
+    }
+
+    /// What this node may be answering from memory.
+    pub fn claim(&self) -> Claim {
+        self.claims.lock().claim().clone()
+    }
+
+    /// Changes the claims. Checks obey the change before any other node can learn of it.
+    pub fn change_claims<T>(&self, change: impl FnOnce(&mut Claims) -> T) -> T {
+        let mut claims = self.claims.lock();
+        let result = change(&mut claims);
+        if let Some(seats) = claims.take_changed_seats() {
+            self.seats.store(Arc::new(seats));
+        }
+        result
+    }
+
+    /// Grants a check from memory, or else counts nothing and returns `None`.
+    #[inline]
+    pub(crate) fn grant(
+        &self,
+        request: &CheckRequest<'_>,
+        check: &ResolvedCheck<'_>,
+    ) -> Option<PendingDecision> {
+        if request.needs_receipt || check.policy.terms.is_none() {
+            return None;
+        }
+        let mut ledger = self.ledger.lock([check.query.id].into_iter());
+        let now = self.states.now();
+        let grant = self.decide(&mut ledger, check, now)?;
+        Some(Self::count(&mut ledger, request, check, grant, now))
+    }
+
+    /// Grants all checks of an atomic check from memory, or none.
+    pub(crate) fn grant_all(
+        &self,
+        requests: &[CheckRequest<'_>],
+        checks: &[ResolvedCheck<'_>],
+    ) -> Option<Vec<PendingDecision>> {
+        let ids = checks.iter().map(|check| check.query.id);
+        // Two addresses of one IPv6 network share their counts, and would each see the same room.
+        let is_repeated = |(index, id)| ids.clone().take(index).any(|earlier| earlier == id);
+        if ids.clone().enumerate().any(is_repeated) {
+            return None;
+        }
+
+        let mut ledger = self.ledger.lock(ids);
+        let now = self.states.now();
+        let mut grants = SmallVec::<[_; 4]>::new();
+        for check in checks {
+            grants.push(self.decide(&mut ledger, check, now)?);
+        }
+        let parts = requests.iter().zip(checks).zip(grants);
+        let count =
+            |((request, check), grant)| Self::count(&mut ledger, request, check, grant, now);
+        Some(parts.map(count).collect())
+    }
+
+    /// Applies the three rules. `now` must have been read under the ledger's lock.
+    fn decide(
+        &self,
+        ledger: &mut LockedLedger<'_>,
+        check: &ResolvedCheck<'_>,
+        now: SlotTime,
+    ) -> Option<CopyGrant> {
+        let query = &check.query;
+        let slot = query.id.slot();
+        let terms = check.policy.terms?;
+        let since = self.seats.load().since(slot, &check.policy.name, terms)?;
+        let fail_stop = self.states.fail_stop();
+        if query.cost == 0 || fail_stop.is_tripped() || self.states.damaged().contains(slot) {
+            return None;
+        }
+
+        let _guard = fail_stop.trip_on_panic(StoreOp::Request);
+        let mut missing = 0;
+        let copy = self.states.table().lock_copy(now, query)?;
+        let grant = key::check_copy(&copy, |position| {
+            missing = ledger.missing(query.id, position, now);
+            missing
+        })?;
+        drop(copy);
+
+        let window_ms = grant.limits.longest_window_ms();
+        // A permit that was leased without a reserve can be spent until its bucket ends.
+        let wait_ms = window_ms + window_ms.div_ceil(BUCKETS_PER_WINDOW);
+        let has_waited = now.ms_since(since) > wait_ms;
+        let fits = missing + query.cost <= allowance(terms.tolerance, &grant);
+        let is_covered = window_ms <= terms.window_ms;
+        let has_room = ledger.accepts(query.id, key::hash_of_windows(query.id, &grant.limits));
+        (has_waited && fits && is_covered && has_room).then_some(grant)
+    }
+
+    fn count(
+        ledger: &mut LockedLedger<'_>,
+        request: &CheckRequest<'_>,
+        check: &ResolvedCheck<'_>,
+        grant: CopyGrant,
+        now: SlotTime,
+    ) -> PendingDecision {
+        ledger.add(NewGrant {
+            id: check.query.id,
+            request,
+            windows: key::hash_of_windows(check.query.id, &grant.limits),
+            lapses_at: now.plus_ms(grant.limits.longest_window_ms() + 1),
+        });
+        check.policy.counters.record_from_memory();
+        simulation::observe(&"answer from memory");
+        from_verdict(check, CheckMode::Consume, grant.decided)
+    }
+}
+
+/// The smallest allowance of the key's windows.
+fn allowance(tolerance: Tolerance, grant: &CopyGrant) -> u64 {
+    let windows = grant.limits.as_slice().iter();
+    windows
+        .map(|&window| tolerance.allowance(window))
+        .min()
+        .unwrap_or(0)
+}

@@ -1,0 +1,222 @@
+//! The rules that need a copy in a certain state. The simulator has those that need a cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ratelimit_config::PolicyFile;
+use ratelimit_core::policy::{DenialCause, KeyOverride};
+use ratelimit_core::protocol::client::{
+    CheckRequest, PolicyKey, RequestBody, ResponseBody, WireDecision,
+};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::report::ReportOutcome;
+use ratelimit_core::types::{Position, Slot, SlotSet, SlotTime};
+
+use super::{Claim, Claims, TermsByPolicy, receive_reports};
+use crate::state::clock_stamp;
+use crate::storage::memory::MemoryStore;
+use crate::storage::store::Store as _;
+use crate::test_util::{evict_all, open_on};
+use crate::{CheckMode, Engine, OnEvicted, clock};
+
+/// Each allowance is 2.
+const POLICIES: &str = r#"
+[policy.api]
+limit = "20/min"
+tolerance = "30%"
+tier = { other = "20/30s", free = "unlimited", metered = "20/calendar-day" }
+
+[policy.bounded]
+limit = "20/min"
+tolerance = "30%"
+max_keys = 100
+
+[policy.exact]
+limit = "20/min"
+"#;
+
+/// An engine that has had all its seats for longer than any window.
+fn seated_engine() -> Arc<Engine> {
+    let set = PolicyFile::parse("limits.toml", POLICIES).unwrap().value;
+    let store = Arc::new(MemoryStore::new());
+    let an_hour_in = clock_stamp::encode(SlotTime::from_ms(3_600_000), &clock::start_clocks());
+    store.put_meta(clock_stamp::META_KEY, &an_hour_in).unwrap();
+    let engine = open_on(&store, &set);
+    let terms = TermsByPolicy::of(&set);
+    let escrow = engine.escrow();
+    escrow
+        .reserves()
+        .promise(&terms, engine.policies())
+        .unwrap();
+    escrow.change_claims(|claims| {
+        let slots: SlotSet = Slot::all().collect();
+        claims.set_connected(slots.clone());
+        claims.set_claim(Claim { slots, terms });
+        claims.on_roll_call(&[], SlotTime::ZERO);
+    });
+    engine
+}
+
+fn decide(engine: &Engine, request: CheckRequest<'_>) -> Result<WireDecision, WireError> {
+    let mut decisions = Vec::new();
+    engine.check_batch(
+        &[request],
+        CheckMode::Consume,
+        OnEvicted::Load,
+        &mut decisions,
+    );
+    decisions[0].unreleased()
+}
+
+fn is_from_memory(engine: &Engine, policy: &str, key: &str) -> bool {
+    let decision = decide(engine, CheckRequest::named(policy, key, 1));
+    decision.is_ok_and(|it| it.allowed && it.receipt.is_none() && it.limit == 20)
+}
+
+fn set_override(engine: &Engine, key: &str, value: KeyOverride) {
+    let target = PolicyKey::named("api", key);
+    let request = RequestBody::SetOverride { target, value };
+    let response = engine.commands().execute(&request, OnEvicted::Load);
+    response.unwrap().unreleased().0.into_result().unwrap();
+}
+
+async fn report(engine: &Arc<Engine>) -> Vec<ReportOutcome> {
+    let due = engine.escrow().ledger().take_due(0);
+    let reports = due.iter().map(|due| due.report.clone()).collect();
+    let outcomes = receive_reports(Arc::clone(engine), reports, Duration::from_secs(60)).await;
+    for (due, &outcome) in due.iter().zip(&outcomes) {
+        engine.escrow().ledger().settle(due.id, outcome);
+    }
+    outcomes
+}
+
+#[tokio::test]
+async fn a_key_gets_all_but_the_reserve_and_is_then_told_why() {
+    let engine = seated_engine();
+    for remaining in (0..14).rev() {
+        let grant = decide(&engine, CheckRequest::named("api", "k", 1)).unwrap();
+        assert_eq!(
+            (grant.limit, grant.remaining, grant.receipt),
+            (20, remaining, None)
+        );
+        report(&engine).await;
+    }
+
+    let target = PolicyKey::named("api", "k");
+    let usage = engine
+        .commands()
+        .execute(&RequestBody::Usage { target }, OnEvicted::Load);
+    let ResponseBody::Usage { limits, .. } = usage.unwrap().unreleased().0 else {
+        panic!("the usage can be read");
+    };
+    assert_eq!((limits[0].used, limits[0].remaining), (14, 0));
+
+    let limit = "20/min".parse().unwrap();
+    let cause = |cost| decide(&engine, CheckRequest::named("api", "k", cost)).map(|it| it.cause());
+    assert_eq!(cause(6), Ok(Some(DenialCause::Tolerance(limit))));
+    assert_eq!(cause(7), Ok(Some(DenialCause::Limit(limit))));
+    assert_eq!(
+        cause(15),
+        Err(WireError::CostAboveLimit {
+            cost: 15,
+            limit: 14
+        })
+    );
+}
+
+#[test]
+fn a_report_frees_nothing_until_the_copy_has_reached_its_position() {
+    let engine = seated_engine();
+    let ledger = engine.escrow().ledger();
+    for (key, commits_ahead) in [("copied", 0), ("ahead", 1)] {
+        assert!(is_from_memory(&engine, "api", key) && is_from_memory(&engine, "api", key));
+        let id = ledger.take_due(0)[0].id;
+        let copied = engine.table().slots().position(id.slot());
+        let index = copied.index + commits_ahead;
+        ledger.settle(id, ReportOutcome::Stored(Position { index, ..copied }));
+        assert_eq!(is_from_memory(&engine, "api", key), commits_ahead == 0);
+        ledger.take_due(1);
+    }
+}
+
+#[tokio::test]
+async fn a_report_that_does_not_count_under_its_windows_is_not_confirmed() {
+    for tier in ["other", "free"] {
+        let engine = seated_engine();
+        assert!(is_from_memory(&engine, "api", "k"));
+        set_override(&engine, "k", KeyOverride::tier(tier));
+        assert_eq!(
+            report(&engine).await,
+            [ReportOutcome::Unconfirmed],
+            "{tier}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn what_a_copy_cannot_know_goes_to_the_owner() {
+    let engine = seated_engine();
+    assert!(!is_from_memory(&engine, "exact", "k"));
+    assert!(!is_from_memory(&engine, "bounded", "k"), "a new key");
+    assert!(is_from_memory(&engine, "bounded", "k"));
+
+    set_override(&engine, "blocked", KeyOverride::blocked());
+    assert!(
+        !decide(&engine, CheckRequest::named("api", "blocked", 1))
+            .unwrap()
+            .allowed
+    );
+    set_override(&engine, "quota", KeyOverride::tier("metered"));
+    assert!(!is_from_memory(&engine, "api", "quota"));
+
+    let part = CheckRequest {
+        needs_receipt: true,
+        ..CheckRequest::named("api", "evicted", 14)
+    };
+    assert!(decide(&engine, part).unwrap().receipt.is_some());
+    evict_all(&engine).await;
+    assert!(
+        !decide(&engine, CheckRequest::named("api", "evicted", 1))
+            .unwrap()
+            .allowed
+    );
+}
+
+#[test]
+fn an_atomic_check_takes_all_parts_from_memory_or_none() {
+    let engine = seated_engine();
+    let grant_all = |parts: &[(&str, &str, u64)]| {
+        let check = |&(policy, key, cost)| CheckRequest::named(policy, key, cost);
+        let checks: Vec<_> = parts.iter().map(check).collect();
+        engine
+            .grant_all_from_memory(&checks)
+            .map(|grants| grants.len())
+    };
+    assert_eq!(grant_all(&[("api", "a", 1), ("api", "b", 3)]), None);
+    assert_eq!(grant_all(&[("api", "a", 1), ("exact", "b", 1)]), None);
+    assert_eq!(
+        grant_all(&[("api", "2001:db8::1", 2), ("api", "2001:db8::2", 2)]),
+        None
+    );
+    assert!(engine.escrow().ledger().take_due(0).is_empty());
+
+    assert_eq!(grant_all(&[("api", "a", 2), ("api", "b", 2)]), Some(2));
+    assert_eq!(engine.escrow().ledger().take_due(1).len(), 2);
+}
+
+#[test]
+fn a_fourth_node_gets_no_seat_until_another_has_withdrawn() {
+    let claim = Claim {
+        slots: [Slot::SYSTEM].into_iter().collect(),
+        terms: TermsByPolicy::default(),
+    };
+    let mut claims = Claims::default();
+    claims.set_claim(claim.clone());
+    claims.on_roll_call(
+        &[claim.clone(), claim.clone(), claim.clone()],
+        SlotTime::ZERO,
+    );
+    assert!(!claims.is_settled());
+    claims.on_roll_call(&[claim.clone(), claim, Claim::default()], SlotTime::ZERO);
+    assert!(claims.is_settled());
+}

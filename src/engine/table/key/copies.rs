@@ -1,0 +1,82 @@
+//! Checks that are decided by this node's copy of a key, however old that is.
+
+use ratelimit_algorithm::Verdict;
+use ratelimit_algorithm::window::WindowSpec;
+use ratelimit_core::policy::Limits;
+use ratelimit_core::types::{Position, StateId};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::effective_limits::EffectiveLimits;
+use super::locked::LockedKey;
+use super::quarantine::QuarantineLeft;
+use super::{conversion, outcomes};
+use crate::table::query::StampedVerdict;
+
+/// A grant that the copy has room for.
+#[derive(Debug)]
+pub(crate) struct CopyGrant {
+    pub(crate) decided: StampedVerdict,
+    pub(crate) limits: Limits,
+}
+
+/// Returns the grant of the query's cost, if that fits beside the permits that are `missing` from a
+/// copy at the given position. Changes nothing.
+///
+/// Returns `None` for whatever only the key's owner can decide, which includes every denial.
+pub(crate) fn check_copy(
+    key: &LockedKey<'_>,
+    missing: impl FnOnce(Position) -> u64,
+) -> Option<CopyGrant> {
+    // A key that may have been evicted is not known to be empty.
+    let found = key.find().ok()?;
+    let query = key.query;
+    if found.is_none() && !query.budget.is_unbounded(query.policy.max_keys) {
+        return None;
+    }
+
+    let effective = EffectiveLimits::of(key, found);
+    let limits = effective.limits();
+    let is_paused = key.layers(found).pause_ms(key.now) > 0;
+    if !limits.is_windows_only() || is_paused || key.state(found).has_quota() {
+        return None;
+    }
+    let may_be_quarantined = !key.stripe.quarantine().is_empty();
+    if may_be_quarantined && QuarantineLeft::of(key, found, limits, &effective.context).is_active()
+    {
+        return None;
+    }
+
+    let position = key.stripe.slots().position(query.id.slot());
+    let permits = missing(position).saturating_add(query.cost);
+    let state = conversion::converted_state(key, found, &effective);
+    let peeked = state.peek(limits, permits, effective.context).ok()?;
+    let verdict = peeked.granted.then(|| as_if_counted(peeked, permits))?;
+    Some(CopyGrant {
+        decided: outcomes::decided(key, verdict, limits, None),
+        limits: limits.clone(),
+    })
+}
+
+/// The verdict of a peek, once `permits` have been counted now.
+fn as_if_counted(peeked: Verdict, permits: u64) -> Verdict {
+    let was_unused = peeked.replenish_after_ms == 0;
+    Verdict {
+        remaining: peeked.remaining - permits,
+        reset_after_ms: peeked.reset_after_ms.max(peeked.window_ms),
+        replenish_after_ms: if was_unused {
+            peeked.window_ms
+        } else {
+            peeked.replenish_after_ms
+        },
+        ..peeked
+    }
+}
+
+/// See [`Report::windows`](ratelimit_core::protocol::report::Report::windows).
+///
+/// It covers the key's id too. While a change of `ipv6_prefix` spreads, the owner may count a report
+/// under another network than the replica has granted it to.
+pub(crate) fn hash_of_windows(id: StateId, limits: &Limits) -> u64 {
+    let add = |hash, spec: WindowSpec| xxh3_64_with_seed(&spec.window_ms.to_le_bytes(), hash);
+    WindowSpec::all_of(limits).fold(xxh3_64(&id.0.to_le_bytes()), add)
+}
