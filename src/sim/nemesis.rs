@@ -20,7 +20,7 @@ use crate::scenarios::{burst, upgrade, zones};
 use crate::time::{Millis, SECOND, now, sleep};
 use crate::workloads::limit_types::choose;
 use crate::workloads::policies::PolicyWriters;
-use crate::workloads::{leases, limit_types, windows};
+use crate::workloads::{leases, limit_types, tolerance, windows};
 use crate::world::{CLIENT_MACHINE, RunningNode, World};
 
 /// How long faults are injected.
@@ -33,7 +33,7 @@ const MAX_NODES: usize = 7;
 
 /// What a set of runs must have exercised, besides every [`Fault`]. A fault that never happened
 /// proves nothing.
-const REQUIRED_COVERAGE: [&str; 49] = [
+const REQUIRED_COVERAGE: [&str; 50] = [
     "packet: lost",
     "packet: duplicated",
     "node: stepped down",
@@ -70,6 +70,7 @@ const REQUIRED_COVERAGE: [&str; 49] = [
     "lease holder: Pause",
     "lease holder: Suspend",
     "lease holder: crashed",
+    "tolerance: granted from memory",
     "operator: removed a node",
     "operator: added a node",
     "operator: acknowledged a loss",
@@ -145,9 +146,14 @@ pub(crate) enum Fault {
 
 /// The optional clients of a run.
 #[derive(Debug, Clone, Copy, Default)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "any of them can run together"
+)]
 pub(crate) struct Workloads {
     pub(crate) limit_types: bool,
     pub(crate) leases: bool,
+    pub(crate) tolerance: bool,
     pub(crate) policy_writers: bool,
 }
 
@@ -271,6 +277,9 @@ pub(crate) fn run(
     if workloads.leases {
         leases::start(&mut world, &is_running);
     }
+    if workloads.tolerance {
+        tolerance::start(&world, &is_running);
+    }
     let policy_writers = workloads
         .policy_writers
         .then(|| PolicyWriters::start(&world, may_lose_data(&faults, replicas)));
@@ -340,6 +349,9 @@ fn policy_file(workloads: Workloads) -> String {
     }
     if workloads.leases {
         text.push_str(&leases::policy_file());
+    }
+    if workloads.tolerance {
+        text.push_str(&tolerance::policy_file());
     }
     text
 }

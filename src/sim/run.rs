@@ -22,6 +22,7 @@ use crate::scenarios::{
 use crate::scripts::Script;
 use crate::scripts::leases::LeaseScript;
 use crate::scripts::limit_types::LimitScript;
+use crate::scripts::tolerance::ToleranceScript;
 use crate::time::now;
 use crate::{liveness, machine, world};
 
@@ -150,6 +151,9 @@ pub struct Plan {
     /// Also run clients that spend leases [default: with every fourth seed]
     #[arg(long)]
     leases: Option<bool>,
+    /// Also send bursts under a policy with a tolerance [default: with every fourth seed, unless faults are named]
+    #[arg(long)]
+    tolerance: Option<bool>,
     /// Also run admins that change the policies concurrently [default: with every fourth seed]
     #[arg(long)]
     policy_writers: Option<bool>,
@@ -162,6 +166,9 @@ pub struct Plan {
     /// Run this sequence of leases and faults, on 3 nodes with 1 replica
     #[arg(long, value_enum, conflicts_with_all = ["scenario", "faults", "script", "limit_script", "nodes", "replicas"])]
     lease_script: Option<LeaseScript>,
+    /// Run this sequence of answers from memory and faults, with 3 replicas
+    #[arg(long, value_enum, conflicts_with_all = ["scenario", "faults", "script", "limit_script", "lease_script", "sickness", "flood", "nodes", "replicas"])]
+    tolerance_script: Option<ToleranceScript>,
     /// Make nodes sick in this way [default: 3 nodes]
     #[arg(long, value_enum, conflicts_with_all = ["scenario", "faults", "script", "limit_script", "lease_script", "replicas"])]
     sickness: Option<Sickness>,
@@ -205,6 +212,9 @@ impl Plan {
         if let Some(script) = self.lease_script {
             return script.run();
         }
+        if let Some(script) = self.tolerance_script {
+            return script.run();
+        }
         if let Some(kind) = self.sickness {
             return sickness::run(self.nodes.unwrap_or(3), kind, self.degree, self.spread);
         }
@@ -226,6 +236,9 @@ impl Plan {
                     Workloads {
                         limit_types: self.limit_types.unwrap_or(seed % 2 == 1),
                         leases: self.leases.unwrap_or(seed % 4 == 2),
+                        tolerance: self
+                            .tolerance
+                            .unwrap_or_else(|| seed.is_multiple_of(4) && self.faults.is_empty()),
                         policy_writers: self.policy_writers.unwrap_or(seed % 4 == 3),
                     },
                 );
@@ -295,6 +308,8 @@ impl Plan {
         let is_unrestricted = self.faults.is_empty()
             && self.limit_types != Some(false)
             && self.leases != Some(false)
+            && self.tolerance != Some(false)
+            && self.tolerance_script.is_none()
             && self.script.is_none()
             && self.sickness.is_none()
             && self.flood.is_none()

@@ -65,6 +65,8 @@ pub(crate) struct History {
     grants: Vec<GrantRecord>,
     /// The grants of each policy and key.
     by_key: BTreeMap<(&'static str, String), Vec<GrantId>>,
+    /// Likewise, for the policies that may have a tolerance.
+    tolerant_by_key: BTreeMap<(&'static str, String), Vec<GrantId>>,
     /// For each power loss, the machine and the period whose writes it may have lost.
     lost_writes: Vec<(MachineId, RangeInclusive<Millis>)>,
     /// The machines whose disk was destroyed, restored from a backup, or corrupted.
@@ -92,15 +94,9 @@ impl History {
         tracing::debug!("{}", describe(&grant));
         let id = GrantId(self.grants.len());
         let key = (grant.policy.name, grant.key.clone());
-        let mut earlier = Vec::new();
-        for id in self.by_key.get(&key).into_iter().flatten() {
-            let record = &self.grants[id.0];
-            earlier.push(EarlierGrant {
-                record,
-                may_be_lost: self.may_be_lost(record),
-            });
-        }
-        check_counts(&grant, &earlier);
+        let mut earlier = self.earlier_grants(self.by_key.get(&key));
+        check_limit(&grant, &earlier);
+        check_usage(&grant, &earlier);
 
         // A lost slot may have restarted with a new clock.
         earlier.retain(|other| Some(other.record.requested) > self.last_slot_lost);
@@ -109,6 +105,26 @@ impl History {
         self.by_key.entry(key).or_default().push(id);
         self.grants.push(grant);
         id
+    }
+
+    /// Like [`Self::record_grant`], but only I1 applies. The reserve stands in for a grant that no
+    /// table has.
+    pub(crate) fn record_tolerant_grant(&mut self, grant: GrantRecord) {
+        tracing::debug!("{}", describe(&grant));
+        let key = (grant.policy.name, grant.key.clone());
+        check_limit(&grant, &self.earlier_grants(self.tolerant_by_key.get(&key)));
+        let id = GrantId(self.grants.len());
+        self.tolerant_by_key.entry(key).or_default().push(id);
+        self.grants.push(grant);
+    }
+
+    fn earlier_grants(&self, ids: Option<&Vec<GrantId>>) -> Vec<EarlierGrant<'_>> {
+        let records = ids.into_iter().flatten().map(|id| &self.grants[id.0]);
+        let with_fate = |record| EarlierGrant {
+            record,
+            may_be_lost: self.may_be_lost(record),
+        };
+        records.map(with_fate).collect()
     }
 
     /// Call this before the refund is sent: it may take effect even if it fails.
@@ -286,36 +302,42 @@ impl History {
     }
 }
 
-/// I1 and I2.
-fn check_counts(grant: &GrantRecord, earlier: &[EarlierGrant<'_>]) {
-    let policy = grant.policy;
+/// Whether `other` certainly lies in the window that ends with `grant`.
+const fn is_in_window(other: &GrantRecord, grant: &GrantRecord) -> bool {
     // Times are rounded down to the millisecond.
-    let is_in_window =
-        |other: &GrantRecord| other.requested + policy.window > grant.acknowledged + 1;
-    let refunded = |other: &GrantRecord| match other.refund {
-        Some(refund) if refund.requested <= grant.acknowledged => refund.permits,
-        _ => 0,
-    };
+    other.requested + grant.policy.window > grant.acknowledged + 1
+}
 
-    // I1 bounds all grants in the window. I2 covers only those that certainly preceded this one.
-    let mut in_window = grant.cost;
-    let mut preceding = grant.cost;
-    for &EarlierGrant {
-        record: other,
-        may_be_lost,
-    } in earlier
-    {
-        if !may_be_lost && is_in_window(other) {
-            in_window += other.cost - refunded(other);
-            if other.acknowledged < grant.requested {
-                preceding += other.cost - refunded(other);
-            }
-        }
-    }
-    if is_in_window(grant) && in_window > policy.limit {
+/// The permits of `grant`, and those of the selected grants in its window that must still count.
+fn permits_with(
+    grant: &GrantRecord,
+    earlier: &[EarlierGrant<'_>],
+    is_selected: impl Fn(&GrantRecord) -> bool,
+) -> u64 {
+    let kept = |other: &GrantRecord| match other.refund {
+        Some(refund) if refund.requested <= grant.acknowledged => other.cost - refund.permits,
+        _ => other.cost,
+    };
+    let stored = earlier
+        .iter()
+        .filter(|it| !it.may_be_lost)
+        .map(|it| it.record);
+    let counting = stored.filter(|other| is_in_window(other, grant) && is_selected(other));
+    grant.cost + counting.map(kept).sum::<u64>()
+}
+
+/// I1, which bounds all grants in the window.
+fn check_limit(grant: &GrantRecord, earlier: &[EarlierGrant<'_>]) {
+    let in_window = permits_with(grant, earlier, |_| true);
+    if is_in_window(grant, grant) && in_window > grant.policy.limit {
         let details = format!("{in_window} permits in one window with {}", describe(grant));
         violation("I1: the limit holds", details);
     }
+}
+
+/// I2, which covers only the grants that certainly preceded this one.
+fn check_usage(grant: &GrantRecord, earlier: &[EarlierGrant<'_>]) {
+    let preceding = permits_with(grant, earlier, |other| other.acknowledged < grant.requested);
     if grant.used < preceding {
         let details = format!("expected {preceding} used or more in {}", describe(grant));
         violation("I2: no grant is lost", details);

@@ -32,6 +32,9 @@
 //! - **L9** The usage of a window or a quota includes every acknowledged charge that is still
 //!   inside it, unless an admin has lowered it or the durability mode allows the loss.
 //! - **L10** A grant fits beside all those charges, so a key over its limit is granted nothing.
+//! - **E4** A tolerance costs a key no more than its share, and only while it is in use. A node that
+//!   is cut off answers nothing from memory. See [`crate::scripts::tolerance`]; of the above, only I1
+//!   applies to such a policy.
 //! - **W1** A waiter is answered within its waiting time plus the client's timeout.
 //! - **W2** Without faults, waiters are granted in order of arrival; see [`crate::scenarios::waiters`].
 //! - **W3** Calls that wait for several keys keep every limit, judged by when they are released.

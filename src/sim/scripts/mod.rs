@@ -6,11 +6,13 @@
 //! | [`lost_nodes`] | nodes that are lost for good, and removed or replaced |
 //! | [`limit_types`] | requests and faults that test one rule of a limit type at a time |
 //! | [`leases`] | the same for the rules of leases |
+//! | [`tolerance`] | the same for the rules of answering from memory |
 
 pub(crate) mod leases;
 mod leaving;
 pub(crate) mod limit_types;
 pub(crate) mod lost_nodes;
+pub(crate) mod tolerance;
 
 use clap::ValueEnum;
 use ratelimit_config::AfterPowerLoss;

@@ -438,6 +438,18 @@ mod limit_scripts {
     }
 }
 
+mod tolerance {
+    runs! {
+        no_faults: "--tolerance-script no-faults",
+        cut_off_replica: "--tolerance-script cut-off-replica",
+        restarted_replica: "--tolerance-script restarted-replica",
+        paused_replica: "--tolerance-script paused-replica",
+        removed_tolerance: "--tolerance-script removed-tolerance",
+        late_join: "--tolerance-script late-join",
+        one_replica: "--tolerance-script one-replica",
+    }
+}
+
 mod lease_scripts {
     runs! {
         shared_key: "--lease-script shared-key",

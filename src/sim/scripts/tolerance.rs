@@ -1,0 +1,268 @@
+//! Short sequences of requests and faults for the rules of answering from memory.
+//!
+//! A *burst* at all three replicas at once is granted the whole limit: their allowances, and what the
+//! owner may grant. So it exceeds the limit if any further allowance is in use.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use futures_util::future::join_all;
+use ratelimit_core::policy::Durability;
+use ratelimit_core::protocol::admin::NodeCommand;
+
+use crate::hardware::network::{LinkQuality, MachineId};
+use crate::invariants::PolicySpec;
+use crate::machine::Crash;
+use crate::recorder::{self, violation};
+use crate::time::{Millis, SECOND, now, sleep};
+use crate::workloads::tolerance::{PinnedCaller, Tally, policy_text};
+use crate::workloads::windows::key;
+use crate::world::{World, disconnect, reconnect};
+
+/// Its window outlasts a restart, a join or a drain.
+const POLICY: PolicySpec = PolicySpec {
+    name: "tolerant",
+    limit: 20,
+    window: 20 * SECOND,
+    durability: Durability::Process,
+};
+const PERCENT: u8 = 30;
+const ALLOWANCE: u64 = 2;
+
+/// Enough for every node to be a replica of some, in each role.
+const KEYS: u32 = 16;
+
+/// From a change of the claims until the nodes answer from memory.
+const WAIT: Millis = POLICY.window + 8 * SECOND;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ToleranceScript {
+    /// Without faults, bursts get the whole limit, and steady callers all but the reserve
+    NoFaults,
+    /// A replica is cut off, and keeps being asked
+    CutOffReplica,
+    /// A replica is killed before it can report, and restarts
+    RestartedReplica,
+    /// A replica is paused until it has been replaced, and then goes on answering
+    PausedReplica,
+    /// A replica is killed before it can report, and the policy loses its tolerance
+    RemovedTolerance,
+    /// The same, and the cluster gets a new node
+    LateJoin,
+    /// The same, but the tolerance stays, and the replica count becomes 1
+    OneReplica,
+}
+
+impl ToleranceScript {
+    pub(crate) fn run(self) {
+        let nodes = if self == Self::PausedReplica { 4 } else { 3 };
+        let world = &mut World::start(nodes, &policy_text(POLICY, Some(PERCENT)), |options| {
+            options.cluster.replicas = 3;
+            options.cluster.repair_after = Duration::from_secs(5);
+        });
+        let quarantines = false;
+        world.history().record_replicas(3, quarantines);
+        // So that no node learns of a burst before its own share of it has arrived.
+        world.network().set_quality(LinkQuality {
+            latency: 2,
+            ..LinkQuality::default()
+        });
+        world.run_for(WAIT);
+
+        let victim = world.machines()[0];
+        match self {
+            Self::NoFaults => no_faults(world),
+            Self::CutOffReplica => cut_off_replica(world, victim),
+            Self::RestartedReplica => {
+                lose_allowances(world, victim);
+                world.run_for(6 * SECOND);
+                burst(world);
+                world.run_for(WAIT + POLICY.window);
+                expect(
+                    "grants of a later burst",
+                    burst(world).granted,
+                    POLICY.limit,
+                );
+            }
+            Self::PausedReplica => paused_replica(world, victim),
+            Self::RemovedTolerance | Self::LateJoin => {
+                lose_allowances(world, victim);
+                world.admin(victim, async |admin| {
+                    admin
+                        .apply_policies(&policy_text(POLICY, None))
+                        .await
+                        .map(drop)
+                });
+                world.run_for(SECOND);
+                if self == Self::LateJoin {
+                    world.add_node();
+                    world.settle();
+                } else {
+                    restart(world, victim);
+                }
+                expect_reserve_for_a_window(world);
+            }
+            Self::OneReplica => {
+                lose_allowances(world, victim);
+                world.history().record_replicas(1, quarantines);
+                world.command(victim, NodeCommand::Replicas(1));
+                world.run_for(SECOND);
+                world.settle();
+                expect_reserve_for_a_window(world);
+            }
+        }
+    }
+}
+
+fn no_faults(world: &mut World) {
+    let tally = burst(world);
+    expect("grants of a burst", tally.granted, POLICY.limit);
+    expect("grants from memory", tally.from_memory, 3 * ALLOWANCE);
+
+    world.run_for(WAIT);
+    let steady = with_callers(world, &world.machines(), async |callers| {
+        let mut total = Tally::default();
+        for caller in callers.iter().cycle().take(30) {
+            total = add(total, caller.check(&keys(), 1).await);
+            sleep(100).await;
+        }
+        total
+    });
+    let usable = POLICY.limit - 3 * ALLOWANCE;
+    expect("steady grants", steady.granted, usable);
+    expect("steady grants from memory", steady.from_memory, usable);
+}
+
+fn cut_off_replica(world: &mut World, victim: MachineId) {
+    let others = others(world, victim);
+    disconnect(world, victim, &others);
+    // Each batch has its own task, because one that is not answered from memory takes long.
+    let connect = PinnedCaller::prepare(world, victim, POLICY);
+    world.spawn(async move {
+        let caller = connect();
+        let ask = async |round: Millis| {
+            sleep(30 * round).await;
+            caller.check(&keys(), 1).await
+        };
+        join_all((0..10).map(ask)).await;
+    });
+    world.run_for(5 * SECOND);
+    burst(world);
+
+    let new_key = with_callers(world, &[victim], async |callers| {
+        callers[0].check(&[key(KEYS)], 1).await
+    });
+    expect("grants of a node that has been cut off", new_key.granted, 0);
+}
+
+fn paused_replica(world: &mut World, victim: MachineId) {
+    let others = others(world, victim);
+    world.pause(victim);
+    disconnect(world, victim, &others);
+    world.run_for(10 * SECOND + WAIT);
+
+    // The node has its answers ready before its pings can tell it anything.
+    let connect = PinnedCaller::prepare(world, victim, POLICY);
+    world.spawn(async move {
+        connect().check(&keys(), ALLOWANCE).await;
+    });
+    world.unpause(victim);
+    with_callers(world, &others, send_burst);
+}
+
+/// Has `victim` grant its allowances, which the others never learn of, and restarts it.
+fn lose_allowances(world: &mut World, victim: MachineId) {
+    let others = others(world, victim);
+    let connect = PinnedCaller::prepare(world, victim, POLICY);
+    let answered_at = Rc::new(Cell::new(None));
+    let result = Rc::clone(&answered_at);
+    world.spawn(async move {
+        let caller = connect();
+        caller.warm_up().await;
+        let tally = caller.check(&keys(), ALLOWANCE).await;
+        expect("grants that will be lost", tally.from_memory, ALLOWANCE);
+        result.set(Some(now()));
+    });
+    world.run_until(5 * SECOND, |_| answered_at.get().is_some());
+    disconnect(world, victim, &others);
+    restart(world, victim);
+}
+
+fn restart(world: &mut World, victim: MachineId) {
+    world.crash(victim, Crash::Kill);
+    reconnect(world, victim, &others(world, victim));
+    world.start_node(victim);
+    world.settle();
+}
+
+/// No node answers from memory any more. The reserve must cover the lost grants, and then go.
+fn expect_reserve_for_a_window(world: &mut World) {
+    world.run_for(2 * SECOND);
+    burst(world);
+    world.run_for(WAIT + POLICY.window);
+    let tally = burst(world);
+    expect("grants without a reserve", tally.granted, POLICY.limit);
+    expect("grants from memory", tally.from_memory, 0);
+}
+
+fn burst(world: &mut World) -> Tally {
+    with_callers(world, &world.machines(), send_burst)
+}
+
+async fn send_burst(callers: &[PinnedCaller]) -> Tally {
+    let keys = keys();
+    let batches = callers
+        .iter()
+        .map(|caller| caller.check(&keys, POLICY.limit));
+    join_all(batches)
+        .await
+        .into_iter()
+        .fold(Tally::default(), add)
+}
+
+/// Runs `work` with a connected caller for each of `machines`.
+fn with_callers(
+    world: &mut World,
+    machines: &[MachineId],
+    work: impl AsyncFnOnce(&[PinnedCaller]) -> Tally + 'static,
+) -> Tally {
+    let prepare = |&id: &MachineId| PinnedCaller::prepare(world, id, POLICY);
+    let callers: Vec<_> = machines.iter().map(prepare).collect();
+    let tally = Rc::new(Cell::new(Tally::default()));
+    let result = Rc::clone(&tally);
+    world.run_task(async move {
+        let callers: Vec<_> = callers.into_iter().map(|connect| connect()).collect();
+        join_all(callers.iter().map(PinnedCaller::warm_up)).await;
+        result.set(work(&callers).await);
+    });
+    tally.get()
+}
+
+/// `total` is that of all keys.
+fn expect(what: &str, total: u64, for_each_key: u64) {
+    recorder::count(&format!("tolerance: {what}"));
+    let expected = for_each_key * u64::from(KEYS);
+    if total != expected {
+        let details = format!("{what}: {total} instead of {expected}");
+        violation("E4: a tolerance costs no more than its share", details);
+    }
+}
+
+const fn add(one: Tally, other: Tally) -> Tally {
+    Tally {
+        granted: one.granted + other.granted,
+        from_memory: one.from_memory + other.from_memory,
+    }
+}
+
+fn keys() -> Vec<String> {
+    (0..KEYS).map(key).collect()
+}
+
+fn others(world: &World, victim: MachineId) -> Vec<MachineId> {
+    let mut machines = world.machines();
+    machines.retain(|&id| id != victim);
+    machines
+}
