@@ -34,6 +34,7 @@ mod sick_node;
 mod soak;
 mod steady_state;
 mod throttled_join;
+mod tolerance;
 mod upgrade;
 mod waiter_flood;
 

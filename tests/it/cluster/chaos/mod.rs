@@ -31,9 +31,10 @@ const CLIENTS: u64 = 6;
 const KEYS: u32 = 300;
 const HOT: u32 = 6;
 
-/// Two policies whose windows pass many times in a run, and two whose windows outlast it. Of the
+/// Three policies whose windows pass many times in a run, and two whose windows outlast it. Of the
 /// latter, `long` reaches its limit and `count` never does.
-const POLICIES: [(&str, &str); 4] = [
+const POLICIES: [(&str, &str); 5] = [
+    ("tolerant", "10/2s"),
     ("short", "8/1s"),
     ("middle", "30/4s"),
     ("long", "300/1day"),
@@ -44,14 +45,13 @@ const POLICIES: [(&str, &str); 4] = [
 const LONG_POLICIES: [&str; 2] = ["long", "count"];
 
 fn policies() -> String {
-    POLICIES
-        .map(|(name, limit)| format!("[policy.{name}]\nlimit = \"{limit}\"\n"))
-        .concat()
+    let exact = POLICIES.map(|(name, limit)| format!("policy.{name}.limit = \"{limit}\"\n"));
+    exact.concat() + "policy.tolerant.tolerance = \"30%\"\n"
 }
 
 fn workload() -> Workload {
     Workload {
-        policies: &["short", "middle", "long", "count"],
+        policies: &["tolerant", "short", "middle", "long", "count"],
         keys: KEYS,
         hot: HOT,
         tasks: CLIENTS * 2,

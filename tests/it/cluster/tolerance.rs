@@ -1,0 +1,92 @@
+//! A policy with a tolerance, on three real nodes.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use super::assert_within_limit;
+use crate::support::http::{Connection, get};
+use crate::support::{Cluster, Granted, HANG_TIMEOUT, now_ns};
+
+const LIMIT: &str = "100/2s";
+
+fn policies() -> String {
+    format!("[policy.api]\nlimit = \"{LIMIT}\"\ntolerance = \"30%\"\n")
+}
+
+fn answers_from_memory(cluster: &Cluster, index: usize) -> u64 {
+    let metrics = get(cluster.http(index), "/metrics", &[]).body;
+    let name = "ratelimit_checks_from_memory_total{policy=\"api\"} ";
+    let value = metrics.lines().find_map(|line| line.strip_prefix(name));
+    value.unwrap().parse().unwrap()
+}
+
+/// Repeats `ask` until the node has answered it from memory.
+async fn until_from_memory(cluster: &Cluster, index: usize, mut ask: impl AsyncFnMut(String)) {
+    let before = answers_from_memory(cluster, index);
+    let answered = timeout(HANG_TIMEOUT, async {
+        for number in 0.. {
+            ask(format!("key-{number}")).await;
+            if answers_from_memory(cluster, index) > before {
+                break;
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+    });
+    answered.await.expect("an answer from memory");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn every_node_answers_from_memory_and_the_limit_holds() {
+    let cluster = Cluster::start_replicated(3, 3, &policies()).await;
+    cluster.wait_in_sync().await;
+    let mut connections = Vec::new();
+    for index in 0..3 {
+        let mut connection = Connection::open(cluster.http(index)).await;
+        until_from_memory(&cluster, index, async |key| {
+            let part = |key| json!({ "policy": "api", "key": key });
+            let body = json!({ "checks": [part(format!("{key}-a")), part(format!("{key}-b"))] });
+            connection.post("/v1/check", &body).await.unwrap();
+        })
+        .await;
+        connections.push(connection);
+    }
+    let client = cluster.client().connect().await.unwrap();
+    until_from_memory(&cluster, 0, async |key| {
+        drop(client.check("api", &key).await);
+    })
+    .await;
+
+    let mut grants = Vec::new();
+    let denied = timeout(HANG_TIMEOUT, async {
+        for index in (0..3).cycle() {
+            let sent_ns = now_ns();
+            let reply = connections[index]
+                .get("/v1/check/api?key=hot")
+                .await
+                .unwrap();
+            match reply.status {
+                200 => grants.push(Granted {
+                    sent_ns,
+                    received_ns: now_ns(),
+                    cost: 1,
+                }),
+                429 if reply.body.contains("tolerance") => return reply,
+                _ => {}
+            }
+        }
+        unreachable!("the cycle never ends")
+    });
+    let denial = denied.await.expect("a denial within the tolerance").json();
+    assert!(
+        denial["detail"]
+            .as_str()
+            .unwrap()
+            .contains("only its tolerance is left"),
+        "{denial}"
+    );
+    assert!(grants.len() >= 70, "{} grants", grants.len());
+    assert_within_limit("api", "hot", LIMIT, &grants);
+}
