@@ -1,5 +1,5 @@
 //! Tells the frontends whether the node is cut off from its peers, so that they can ask their
-//! callers to reconnect. See [`Dispatcher::should_reconnect`].
+//! callers to reconnect. See `should_reconnect` in `dispatch/lifecycle.rs`.
 
 use std::pin::pin;
 use std::sync::Arc;
