@@ -580,8 +580,9 @@ fn stopped_after_drain(world: &mut World) {
 
         for node in STOPPED.into_iter().filter_map(|id| world.node_id(id)) {
             let mut configs = Slot::all().filter_map(|slot| world.chosen(slot));
-            let kept = configs.find(|config| config.replicas.contains(node));
-            assert_eq!(kept, None, "{node} has exited with a replica");
+            if let Some(kept) = configs.find(|config| config.replicas.contains(node)) {
+                return violation("leaving", format!("{node} has exited with {kept:?}"));
+            }
         }
 
         for id in STOPPED {
