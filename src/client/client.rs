@@ -477,7 +477,7 @@ impl Client {
     /// ```no_run
     /// # use ratelimit_client::{Client, Error};
     /// # async fn example(client: Client) -> Result<(), Error> {
-    /// let decision = client.check("mails", "user-7").cost(3).await?;
+    /// let decision = client.check("mails", "user-7").cost(3).refundable().await?;
     /// // Sending the mails failed, so they should not count.
     /// if let Some(grant) = decision.grant {
     ///     client.refund("mails", "user-7", grant).await?;

@@ -54,9 +54,9 @@ pub struct Decision {
     /// in case the block has been lifted.
     pub permanent_block: bool,
     /// The receipt needed to refund the permits. `None` if nothing was counted: for denials
-    /// (including those of shadow mode), peeks, checks with a cost of 0, and degraded decisions. A grant
-    /// that was answered from memory, under a policy with a `tolerance`, has none either. It is not
-    /// serialized.
+    /// (including those of shadow mode), peeks, checks with a cost of 0, and degraded decisions. Under a
+    /// policy with a `tolerance`, only a [refundable](crate::api::Check::refundable) check is sure to
+    /// have one. It is not serialized.
     #[serde(skip)]
     pub grant: Option<Grant>,
 }

@@ -99,8 +99,7 @@ impl Admitted {
     /// Gives back the request's cost under all of the layer's policies, as for a login that has
     /// succeeded. That also releases its concurrency permits, so call it when the work is over.
     ///
-    /// Only the first call has an effect. A degraded or leased decision has nothing to refund, and
-    /// neither has one that was answered from memory under a policy with a `tolerance`. The
+    /// Only the first call has an effect. A degraded or leased decision has nothing to refund. The
     /// response's `RateLimit` header still shows the count from before the refund.
     ///
     /// # Errors

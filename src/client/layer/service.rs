@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, Request, Response};
 use http_body::Body;
-use ratelimit_core::api::{Admission, BoxFuture, Error, RateLimiter, logs_failures};
+use ratelimit_core::api::{Admission, BoxFuture, Check, Error, RateLimiter, logs_failures};
 use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::Limits;
 use ratelimit_core::types::HeaderStyle;
@@ -93,6 +93,7 @@ struct LayerConfig {
     cost: RequestFn<u64>,
     skip: RequestFn<bool>,
     limits: RequestFn<Option<Limits>>,
+    is_refundable: bool,
     header_style: HeaderStyle,
     protocol: Protocol,
     on_rejection: RejectionFn,
@@ -119,6 +120,7 @@ impl RateLimitLayer {
                 cost: Arc::new(|_| 1),
                 skip: Arc::new(|_| false),
                 limits: Arc::new(|_| None),
+                is_refundable: true,
                 header_style: HeaderStyle::Ietf,
                 protocol: Protocol::Http,
                 on_rejection: Arc::new(|rejection| rejection.response().map(box_body)),
@@ -170,6 +172,14 @@ impl RateLimitLayer {
         limits: impl Fn(&Parts) -> Option<Limits> + Send + Sync + 'static,
     ) -> Self {
         Arc::make_mut(&mut self.config).limits = Arc::new(limits);
+        self
+    }
+
+    /// Sets whether a handler can [refund](Admitted::refund) its request under a policy with a
+    /// `tolerance`, as it can by default. Only checks that are not refundable are answered from memory.
+    #[must_use]
+    pub fn refundable(mut self, enabled: bool) -> Self {
+        Arc::make_mut(&mut self.config).is_refundable = enabled;
         self
     }
 
@@ -278,7 +288,12 @@ impl LayerConfig {
         };
 
         let cost = (self.cost)(request);
-        let checks = targets.iter().map(|target| target.check(cost)).collect();
+        let checks = targets.iter().map(|target| target.check(cost));
+        let checks = if self.is_refundable {
+            checks.map(Check::refundable).collect()
+        } else {
+            checks.collect()
+        };
         let result = self.limiter.admit(checks).await;
         self.log(&result);
         match result {

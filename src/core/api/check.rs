@@ -18,6 +18,7 @@ pub struct Check<'a> {
     key: &'a str,
     cost: u64,
     limits: Option<Limits>,
+    is_refundable: bool,
 }
 
 impl<'a> Check<'a> {
@@ -28,6 +29,7 @@ impl<'a> Check<'a> {
             key,
             cost: 1,
             limits: None,
+            is_refundable: false,
         }
     }
 
@@ -43,6 +45,14 @@ impl<'a> Check<'a> {
     #[must_use]
     pub fn limits(mut self, limits: impl Into<Limits>) -> Self {
         self.limits = Some(limits.into());
+        self
+    }
+
+    /// Asks for a [`grant`](crate::decision::Decision::grant) even if the policy has a `tolerance`.
+    /// The check is then never answered from memory. Under other policies, this changes nothing.
+    #[must_use]
+    pub const fn refundable(mut self) -> Self {
+        self.is_refundable = true;
         self
     }
 
@@ -148,7 +158,10 @@ pub(super) fn to_operator_target<'a>(check: &Check<'a>) -> Result<PolicyKey<'a>,
 
 /// Validates the check and returns it in wire form.
 pub fn to_request<'a>(check: &Check<'a>) -> Result<CheckRequest<'a>, Error> {
-    Ok(CheckRequest::new(to_target(check)?, check.cost))
+    Ok(CheckRequest {
+        needs_receipt: check.is_refundable,
+        ..CheckRequest::new(to_target(check)?, check.cost)
+    })
 }
 
 #[cfg(test)]

@@ -355,6 +355,12 @@ impl CheckCall<'_> {
         self
     }
 
+    /// Asks for a grant that can be refunded. See [`Check::refundable`].
+    pub fn refundable(mut self) -> Self {
+        self.check = self.check.refundable();
+        self
+    }
+
     /// Uses an inline policy. See [`Check::limits`].
     pub fn limits(mut self, limits: impl Into<Limits>) -> Self {
         self.check = self.check.limits(limits);

@@ -58,6 +58,7 @@ pub struct OwnedCheck {
     target: OwnedTarget,
     cost: u64,
     is_credential: bool,
+    needs_receipt: bool,
 }
 
 impl OwnedCheck {
@@ -66,13 +67,16 @@ impl OwnedCheck {
             target: OwnedTarget::new(&check.target),
             cost: check.cost,
             is_credential: check.is_credential,
+            needs_receipt: check.needs_receipt,
         }
     }
 
     pub fn get(&self) -> CheckRequest<'_> {
         CheckRequest {
+            target: self.target.get(),
+            cost: self.cost,
             is_credential: self.is_credential,
-            ..CheckRequest::new(self.target.get(), self.cost)
+            needs_receipt: self.needs_receipt,
         }
     }
 }

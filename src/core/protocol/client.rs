@@ -388,7 +388,7 @@ pub struct CheckRequest<'a> {
     /// credential. The key is then secret, unless its policy says otherwise.
     #[serde(default)]
     pub is_credential: bool,
-    /// Set for a part of an atomic check, which may have to be rolled back. Under a policy with a
+    /// Set for a check that may be refunded, as a part of an atomic check is. Under a policy with a
     /// `tolerance`, other checks may be granted from memory, and then have no [`Receipt`].
     #[serde(default)]
     pub needs_receipt: bool,

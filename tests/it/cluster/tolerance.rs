@@ -1,9 +1,13 @@
 //! A policy with a tolerance, on three real nodes.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
+use distributed_rate_limiter::{Admitted, HeaderKey, RateLimitLayer};
+use http::{HeaderName, Request, Response};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
+use tower::{Layer as _, ServiceExt as _, service_fn};
 
 use super::assert_within_limit;
 use crate::support::http::{Connection, get};
@@ -89,4 +93,45 @@ async fn every_node_answers_from_memory_and_the_limit_holds() {
     );
     assert!(grants.len() >= 70, "{} grants", grants.len());
     assert_within_limit("api", "hot", LIMIT, &grants);
+}
+
+/// The permits that a handler has given back are free again, although other checks of the same
+/// policy are answered from memory.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn refunds_work_under_a_tolerance() {
+    let cluster = Cluster::start_replicated(3, 3, &policies()).await;
+    let client = cluster.client().connect().await.unwrap();
+    for index in 0..3 {
+        until_from_memory(&cluster, index, async |key| {
+            drop(client.check("api", &key).await);
+        })
+        .await;
+    }
+
+    let decision = client.check("api", "direct").refundable().await.unwrap();
+    assert!(decision.grant.is_some());
+
+    let handler = service_fn(async |request: Request<String>| {
+        let admitted = request.extensions().get::<Admitted>().unwrap();
+        admitted.refund().await.unwrap();
+        Ok::<_, Infallible>(Response::new(String::new()))
+    });
+    let key = HeaderKey::new(HeaderName::from_static("x-user"));
+    let layer = RateLimitLayer::new(client.clone(), "api", key);
+    let call = async |layer: &RateLimitLayer, user: &str| {
+        let request = Request::builder().header("x-user", user);
+        let request = request.body(String::new()).unwrap();
+        let response = layer.layer(handler).oneshot(request).await.unwrap();
+        assert_eq!(response.status(), 200);
+    };
+    call(&layer, "ada").await;
+    let usage = client.usage("api", "ada").await.unwrap();
+    assert_eq!(usage.limits[0].used, 0);
+
+    let without_refunds = layer.refundable(false);
+    until_from_memory(&cluster, 0, async |key| {
+        call(&without_refunds, &key).await;
+    })
+    .await;
 }

@@ -524,6 +524,7 @@ impl<E: BackendError> AtomicCheck<E> {
                 continue;
             };
             parts[part].is_credential |= new.is_credential;
+            parts[part].needs_receipt |= new.needs_receipt;
             if parts[part].target != new.target {
                 // The shorter window would erase the history that the longer one needs.
                 let error = WireError::InvalidInlineLimit {
@@ -540,7 +541,7 @@ impl<E: BackendError> AtomicCheck<E> {
 
         let has_several = parts.len() > 1;
         for part in &mut parts {
-            part.needs_receipt = has_several;
+            part.needs_receipt |= has_several;
         }
         Ok(Self {
             parts,

@@ -18,7 +18,7 @@ pub(super) struct Part<E> {
     pub(super) target: OwnedTarget,
     pub(super) cost: u64,
     pub(super) is_credential: bool,
-    /// Whether another part of its call can cause its rollback.
+    /// Whether its caller may refund it, or another part of its call can cause its rollback.
     pub(super) needs_receipt: bool,
     /// `None` for a plain check.
     pub(super) reservation: Option<ReservationTerms>,
@@ -64,7 +64,7 @@ impl<E: BackendError> Part<E> {
             target: OwnedTarget::new(&check.target),
             cost: check.cost,
             is_credential: check.is_credential,
-            needs_receipt: false,
+            needs_receipt: check.needs_receipt,
             reservation: None,
             permit: None,
             is_hinted: false,
