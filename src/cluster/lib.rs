@@ -14,7 +14,7 @@
 //! | [`vitals`] | measures this node's CPU, disk and packet loss | no |
 //! | [`controller`] | one thread that drives the state machines below and executes their effects | yes |
 //! | [`catalog`] | the cluster's policies and settings, changed by compare-and-set | yes |
-//! | [`escrow`] | the roll calls and reports that let a replica answer from memory | yes |
+//! | [`escrow`] | the surveys and reports that let a replica answer from memory | yes |
 //! | [`transfer`] | slot snapshots, for nodes that catch up | yes |
 //! | [`replication`] | ships commits to replicas and tracks quorums | streams only |
 //! | [`peer`] | authenticated connections between nodes | yes |

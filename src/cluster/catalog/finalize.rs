@@ -4,13 +4,13 @@
 //! command leaves a rollback possible. In the second, each node stores its promise. One that was
 //! rolled back in between fails this round, and one that is rolled back later refuses to start.
 //!
-//! A node that joins too late for the [roll call](super::roll_call) must make the same promise in
+//! A node that joins too late for the [survey](super::survey) must make the same promise in
 //! its handshake.
 
 use ratelimit_core::types::{ClusterVersion, NodeId, VersionRange};
 
 use super::message::Promise;
-use super::roll_call::RollCall;
+use super::survey::Survey;
 
 /// How many nodes an error names. It ends with the number of the others.
 const MAX_NAMED_NODES: usize = 8;
@@ -50,23 +50,23 @@ pub(super) async fn collect_promises<F: Future<Output = Option<Promise>>>(
 
     // Every node has already promised the current version, so asking for it changes nothing, and
     // the replies say what each node supports.
-    let survey = RollCall::run(local, |node| ask(node, current)).await;
-    let target = survey.newest_supported().unwrap_or(current).max(current);
-    if let Some(obstacles) = survey.obstacles(|versions| versions.supported >= target) {
+    let versions = Survey::run(local, |node| ask(node, current)).await;
+    let target = versions.newest_supported().unwrap_or(current).max(current);
+    if let Some(obstacles) = versions.obstacles(|range| range.supported >= target) {
         return Err(FinalizeError::NotReady { target, obstacles });
     }
     if target == current {
         return Ok(current);
     }
 
-    let promises = RollCall::run(local, |node| ask(node, target)).await;
+    let promises = Survey::run(local, |node| ask(node, target)).await;
     if let Some(obstacles) = promises.obstacles(|versions| versions.promised >= target) {
         return Err(FinalizeError::Interrupted { target, obstacles });
     }
     Ok(target)
 }
 
-impl RollCall<VersionRange> {
+impl Survey<VersionRange> {
     fn newest_supported(&self) -> Option<ClusterVersion> {
         let replies = self.replies.values().flatten();
         replies.map(|versions| versions.supported).max()

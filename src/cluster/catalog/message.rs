@@ -7,7 +7,7 @@ use ratelimit_engine::escrow::{Claim, TermsByPolicy};
 use serde::{Deserialize, Serialize};
 
 use super::contents::{Author, RawCatalog};
-use super::roll_call::Peers;
+use super::survey::Peers;
 use crate::revision::PolicySetVersion;
 
 /// `Copy`, `Promise` and `HoldReserves` are for any node, and the others for the owner of the catalog's slot.

@@ -19,7 +19,7 @@
 //! The exception is the first copy of a new cluster, whose only node fills the slot from it.
 //!
 //! [`contents`] and [`message`] have the data. [`file`](mod@file) decides when the node's own
-//! policy file is applied. [`finalize`] prepares a new cluster version, by a [`roll_call`].
+//! policy file is applied. [`finalize`] prepares a new cluster version, by a [`survey`].
 
 mod contents;
 mod copy;
@@ -29,9 +29,9 @@ mod message;
 mod orphans;
 mod owner;
 mod peers;
-mod roll_call;
 mod rows;
 mod service;
+mod survey;
 #[cfg(test)]
 mod tests;
 

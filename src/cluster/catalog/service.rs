@@ -28,7 +28,7 @@ use super::message::{
 use super::orphans::OrphanGuard;
 use super::owner::{self, CatalogOwner};
 use super::peers::PeerRevisions;
-use super::roll_call::RollCall;
+use super::survey::Survey;
 use crate::audit::admin_change;
 use crate::options::{ClusterOptions, LoadedPolicyFile};
 use crate::peer::{SnapshotClient, SnapshotStreamError};
@@ -399,13 +399,16 @@ impl CatalogService {
 
     /// Has every member keep the reserves of `terms`, and returns what each claims. Returns `None`
     /// unless all have replied.
-    pub(crate) async fn call_roll(&self, terms: &TermsByPolicy) -> Option<BTreeMap<NodeId, Claim>> {
+    pub(crate) async fn survey_claims(
+        &self,
+        terms: &TermsByPolicy,
+    ) -> Option<BTreeMap<NodeId, Claim>> {
         let ask = |node| async move {
             let holding = self.ask_to_hold(node, terms).await?;
             Some((holding.claim, holding.peers))
         };
-        let roll_call = RollCall::run(self.engine.info().node, ask).await;
-        roll_call.into_complete()
+        let survey = Survey::run(self.engine.info().node, ask).await;
+        survey.into_complete()
     }
 
     /// Answers a peer's encoded request.

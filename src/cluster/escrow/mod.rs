@@ -1,10 +1,10 @@
 //! The background work of [answering from memory](ratelimit_engine::escrow).
 //!
-//! [`seats`] holds the roll calls that let this node answer, and [`reporter`] tells the owners what
+//! [`claims`] holds the surveys that let this node answer, and [`reporter`] tells the owners what
 //! it has granted. Neither does anything while no policy has a tolerance.
 
+mod claims;
 mod reporter;
-mod seats;
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use ratelimit_engine::Engine;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-pub(crate) use self::seats::SeatKeeper;
+pub(crate) use self::claims::ClaimKeeper;
 use crate::proxy::Forwarder;
 
 /// Runs the [`reporter`] on `worker`, until the result is dropped.

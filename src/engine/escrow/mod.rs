@@ -28,7 +28,7 @@ use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::SlotTime;
 use smallvec::SmallVec;
 
-use self::claims::Seats;
+use self::claims::Confirmed;
 pub use self::claims::{Claim, Claims};
 pub use self::ledger::{DueReport, Ledger, ReportId};
 use self::ledger::{LockedLedger, NewGrant};
@@ -50,7 +50,7 @@ pub struct Escrow {
     reserves: Reserves,
     claims: Mutex<Claims>,
     /// What `claims` currently allow. Checks read it without a lock.
-    seats: ArcSwap<Seats>,
+    confirmed: ArcSwap<Confirmed>,
     ledger: Ledger,
 }
 
@@ -60,7 +60,7 @@ impl Escrow {
             states: Arc::clone(states),
             reserves: Reserves::load(states)?,
             claims: Mutex::default(),
-            seats: ArcSwap::default(),
+            confirmed: ArcSwap::default(),
             ledger: Ledger::new(states),
         })
     }
@@ -87,8 +87,8 @@ impl Escrow {
     pub fn change_claims<T>(&self, change: impl FnOnce(&mut Claims) -> T) -> T {
         let mut claims = self.claims.lock();
         let result = change(&mut claims);
-        if let Some(seats) = claims.take_changed_seats() {
-            self.seats.store(Arc::new(seats));
+        if let Some(confirmed) = claims.take_changed() {
+            self.confirmed.store(Arc::new(confirmed));
         }
         result
     }
@@ -144,7 +144,10 @@ impl Escrow {
         let query = &check.query;
         let slot = query.id.slot();
         let terms = check.policy.terms?;
-        let since = self.seats.load().since(slot, &check.policy.name, terms)?;
+        let since = self
+            .confirmed
+            .load()
+            .since(slot, &check.policy.name, terms)?;
         let fail_stop = self.states.fail_stop();
         if query.cost == 0 || fail_stop.is_tripped() || self.states.damaged().contains(slot) {
             return None;

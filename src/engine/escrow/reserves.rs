@@ -1,10 +1,10 @@
 //! Rule E1: the reserves that this node keeps whenever it decides a key.
 //!
 //! They do not follow the node's own policies, which may be older or newer than those of the node
-//! that answers from memory. A node holds a reserve because a [roll call](super::claims) has asked
+//! that answers from memory. A node holds a reserve because a [survey](super::claims) has asked
 //! for it, and stores that promise. A new node inherits the promises of a member.
 //!
-//! A node lowers a reserve one window after a roll call of its own has shown that nobody claims
+//! A node lowers a reserve one window after a survey of its own has shown that nobody claims
 //! those terms any more. The grants that were never reported have then left the window.
 
 use std::collections::BTreeMap;
@@ -68,9 +68,9 @@ struct State {
 /// A reserve that is about to be lowered.
 #[derive(Debug, Default)]
 struct Release {
-    /// What any node has claimed or asked for since just before the roll call.
+    /// What any node has claimed or asked for since just before the survey.
     needed: TermsByPolicy,
-    /// `None` until the roll call has ended.
+    /// `None` until the survey has ended.
     due: Option<SlotTime>,
 }
 
@@ -116,7 +116,7 @@ impl Reserves {
     }
 
     /// Prepares to lower the reserves that exceed the node's `own` terms. Returns whether that needs
-    /// a roll call, which must begin after this call.
+    /// a survey, which must begin after this call.
     pub fn begin_releases(&self, own: &TermsByPolicy) -> bool {
         let State { held, releases } = &mut *self.state.lock();
         for (policy, &terms) in &held.0 {
@@ -127,8 +127,8 @@ impl Reserves {
         releases.values().any(|release| release.due.is_none())
     }
 
-    /// Records a roll call that has ended `now`, with the `claims` of all members.
-    pub fn on_roll_call(&self, claims: &[Claim], now: SlotTime) {
+    /// Records a survey that has ended `now`, with the `claims` of all members.
+    pub fn on_survey(&self, claims: &[Claim], now: SlotTime) {
         let State { held, releases } = &mut *self.state.lock();
         releases.retain(|policy, release| {
             if release.due.is_some() {

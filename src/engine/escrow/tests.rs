@@ -35,8 +35,8 @@ max_keys = 100
 limit = "20/min"
 "#;
 
-/// An engine that has had all its seats for longer than any window.
-fn seated_engine() -> Arc<Engine> {
+/// An engine whose claims have been confirmed for longer than any window.
+fn ready_engine() -> Arc<Engine> {
     let set = PolicyFile::parse("limits.toml", POLICIES).unwrap().value;
     let store = Arc::new(MemoryStore::new());
     let an_hour_in = clock_stamp::encode(SlotTime::from_ms(3_600_000), &clock::start_clocks());
@@ -52,7 +52,7 @@ fn seated_engine() -> Arc<Engine> {
         let slots: SlotSet = Slot::all().collect();
         claims.set_connected(slots.clone());
         claims.set_claim(Claim { slots, terms });
-        claims.on_roll_call(&[], SlotTime::ZERO);
+        claims.on_survey(&[], SlotTime::ZERO);
     });
     engine
 }
@@ -92,7 +92,7 @@ async fn report(engine: &Arc<Engine>) -> Vec<ReportOutcome> {
 
 #[tokio::test]
 async fn a_key_gets_all_but_the_reserve_and_is_then_told_why() {
-    let engine = seated_engine();
+    let engine = ready_engine();
     for remaining in (0..14).rev() {
         let grant = decide(&engine, CheckRequest::named("api", "k", 1)).unwrap();
         assert_eq!(
@@ -126,7 +126,7 @@ async fn a_key_gets_all_but_the_reserve_and_is_then_told_why() {
 
 #[test]
 fn a_report_frees_nothing_until_the_copy_has_reached_its_position() {
-    let engine = seated_engine();
+    let engine = ready_engine();
     let ledger = engine.escrow().ledger();
     for (key, commits_ahead) in [("copied", 0), ("ahead", 1)] {
         assert!(is_from_memory(&engine, "api", key) && is_from_memory(&engine, "api", key));
@@ -142,7 +142,7 @@ fn a_report_frees_nothing_until_the_copy_has_reached_its_position() {
 #[tokio::test]
 async fn a_report_that_does_not_count_under_its_windows_is_not_confirmed() {
     for tier in ["other", "free"] {
-        let engine = seated_engine();
+        let engine = ready_engine();
         assert!(is_from_memory(&engine, "api", "k"));
         set_override(&engine, "k", KeyOverride::tier(tier));
         assert_eq!(
@@ -155,7 +155,7 @@ async fn a_report_that_does_not_count_under_its_windows_is_not_confirmed() {
 
 #[tokio::test]
 async fn what_a_copy_cannot_know_goes_to_the_owner() {
-    let engine = seated_engine();
+    let engine = ready_engine();
     assert!(!is_from_memory(&engine, "exact", "k"));
     assert!(!is_from_memory(&engine, "bounded", "k"), "a new key");
     assert!(is_from_memory(&engine, "bounded", "k"));
@@ -184,7 +184,7 @@ async fn what_a_copy_cannot_know_goes_to_the_owner() {
 
 #[test]
 fn an_atomic_check_takes_all_parts_from_memory_or_none() {
-    let engine = seated_engine();
+    let engine = ready_engine();
     let grant_all = |parts: &[(&str, &str, u64)]| {
         let check = |&(policy, key, cost)| CheckRequest::named(policy, key, cost);
         let checks: Vec<_> = parts.iter().map(check).collect();
@@ -205,18 +205,18 @@ fn an_atomic_check_takes_all_parts_from_memory_or_none() {
 }
 
 #[test]
-fn a_fourth_node_gets_no_seat_until_another_has_withdrawn() {
+fn a_fourth_claim_is_not_confirmed_until_another_has_withdrawn() {
     let claim = Claim {
         slots: [Slot::SYSTEM].into_iter().collect(),
         terms: TermsByPolicy::default(),
     };
     let mut claims = Claims::default();
     claims.set_claim(claim.clone());
-    claims.on_roll_call(
+    claims.on_survey(
         &[claim.clone(), claim.clone(), claim.clone()],
         SlotTime::ZERO,
     );
     assert!(!claims.is_settled());
-    claims.on_roll_call(&[claim.clone(), claim, Claim::default()], SlotTime::ZERO);
+    claims.on_survey(&[claim.clone(), claim, Claim::default()], SlotTime::ZERO);
     assert!(claims.is_settled());
 }

@@ -44,7 +44,7 @@ use super::topology::quorums;
 use super::{operator, startup, status};
 use crate::catalog::CatalogService;
 use crate::consensus::{Consensus, ConsensusConfig, ConsensusEvent};
-use crate::escrow::{SeatKeeper, start_reporter};
+use crate::escrow::{ClaimKeeper, start_reporter};
 use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::RosterEntry;
 use crate::gossip::swim::{Swim, SwimEvent};
@@ -101,7 +101,7 @@ pub(super) struct Controller {
     fitness: Fitness,
     cpu_meter: CpuMeter,
     relay_offers: RelayOffers,
-    seats: SeatKeeper,
+    claims: ClaimKeeper,
     _reporter: JoinSet<()>,
     outgoing: OutgoingTransfers,
 
@@ -150,7 +150,7 @@ impl Controller {
             .lock()
             .clone_from(&generations);
         let cpu_meter = CpuMeter::start(&workers);
-        let seats = SeatKeeper::new(engine, &forwarder, &catalog);
+        let claims = ClaimKeeper::new(engine, &forwarder, &catalog);
         let worker = workers.last().expect("a node has a worker");
         let reporter = start_reporter(engine, &forwarder, worker);
         let runtimes = workers
@@ -202,7 +202,7 @@ impl Controller {
             engine: Arc::clone(engine),
             replicator: Arc::clone(replicator),
             relay_offers: RelayOffers::new(Arc::clone(&handle)),
-            seats,
+            claims,
             _reporter: reporter,
             handle,
             streams,
@@ -335,7 +335,7 @@ impl Controller {
                 .update(&self.engine, &mut self.coordinator)
                 .await;
             self.relay_offers.update(&self.coordinator);
-            self.seats.update();
+            self.claims.update();
             self.drain.advance(&mut self.coordinator).await;
             self.generation
                 .advance(&self.engine, &self.coordinator, now);

@@ -1,4 +1,4 @@
-//! Keeps this node's claim in step with its slots and policies, and holds its roll calls.
+//! Keeps this node's claim in step with its slots and policies, and holds its surveys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,23 +11,23 @@ use tokio::task::JoinSet;
 use crate::catalog::{Catalog, CatalogService};
 use crate::proxy::Forwarder;
 
-/// The pauses between roll calls that leave something to do. Each dials every member.
+/// The pauses between surveys that leave something to do. Each dials every member.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
 
 #[derive(Debug)]
-pub(crate) struct SeatKeeper {
+pub(crate) struct ClaimKeeper {
     engine: Arc<Engine>,
     forwarder: Arc<Forwarder>,
     catalog: Arc<CatalogService>,
     /// The terms of a catalog, which take a while to collect if it has many policies.
     terms: Option<(Arc<Catalog>, TermsByPolicy)>,
     /// Has at most one task.
-    roll_call: JoinSet<()>,
+    survey: JoinSet<()>,
     backoff: Backoff,
-    next_roll_call: MonoTime,
+    next_survey: MonoTime,
 }
 
-impl SeatKeeper {
+impl ClaimKeeper {
     pub(crate) fn new(
         engine: &Arc<Engine>,
         forwarder: &Arc<Forwarder>,
@@ -38,9 +38,9 @@ impl SeatKeeper {
             forwarder: Arc::clone(forwarder),
             catalog: Arc::clone(catalog),
             terms: None,
-            roll_call: JoinSet::new(),
+            survey: JoinSet::new(),
             backoff: BACKOFF,
-            next_roll_call: clock::mono_now(),
+            next_survey: clock::mono_now(),
         }
     }
 
@@ -56,8 +56,8 @@ impl SeatKeeper {
             .finish_releases(engine.now(), engine.policies())
             .ok();
 
-        self.roll_call.try_join_next();
-        if !self.roll_call.is_empty() {
+        self.survey.try_join_next();
+        if !self.survey.is_empty() {
             return;
         }
         let has_releases = escrow.reserves().begin_releases(&claim.terms);
@@ -69,11 +69,11 @@ impl SeatKeeper {
         let now = clock::mono_now();
         if is_settled && !has_releases {
             self.backoff = BACKOFF;
-        } else if now >= self.next_roll_call {
-            self.next_roll_call = now.plus(self.backoff.next_delay());
+        } else if now >= self.next_survey {
+            self.next_survey = now.plus(self.backoff.next_delay());
             let catalog = Arc::clone(&self.catalog);
-            self.roll_call
-                .spawn(async move { hold_roll_call(&engine, &catalog).await });
+            self.survey
+                .spawn(async move { hold_survey(&engine, &catalog).await });
         }
     }
 
@@ -133,17 +133,17 @@ impl SeatKeeper {
     }
 }
 
-async fn hold_roll_call(engine: &Engine, catalog: &CatalogService) {
+async fn hold_survey(engine: &Engine, catalog: &CatalogService) {
     let escrow = engine.escrow();
     let own = escrow.claim();
-    let Some(mut members) = catalog.call_roll(&own.terms).await else {
-        return tracing::debug!("a member has missed the roll call for the policies' tolerances");
+    let Some(mut members) = catalog.survey_claims(&own.terms).await else {
+        return tracing::debug!("a member has missed the survey for the policies' tolerances");
     };
 
     let now = engine.now();
     members.remove(&engine.info().node);
     let mut claims: Vec<Claim> = members.into_values().collect();
-    escrow.change_claims(|own| own.on_roll_call(&claims, now));
+    escrow.change_claims(|own| own.on_survey(&claims, now));
     claims.push(own);
-    escrow.reserves().on_roll_call(&claims, now);
+    escrow.reserves().on_survey(&claims, now);
 }

@@ -13,13 +13,13 @@ pub(super) type Peers = Vec<(NodeId, String)>;
 
 /// The replies of all nodes to one request.
 #[derive(Debug)]
-pub(super) struct RollCall<T> {
+pub(super) struct Survey<T> {
     /// `None` for a node that has not replied.
     pub(super) replies: BTreeMap<NodeId, Option<T>>,
     pub(super) addresses: BTreeMap<NodeId, String>,
 }
 
-impl<T> RollCall<T> {
+impl<T> Survey<T> {
     /// Asks `first`, then the nodes that it names, then those that they name, and so on.
     pub(super) async fn run<F: Future<Output = Option<(T, Peers)>>>(
         first: NodeId,
