@@ -4,7 +4,8 @@
 //! else until it has left its key's longest window. The ledger is apart from the table, so a snapshot
 //! or a change of role does not affect it.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use crossbeam::utils::CachePadded;
@@ -28,7 +29,8 @@ const MAX_REPORTS_PER_KEY: usize = 32;
 
 #[derive(Debug, Default)]
 struct Stripe {
-    keys: BTreeMap<StateId, Missing>,
+    /// Ids are keyed hashes already, and the simulator needs the same order in every run.
+    keys: HashMap<StateId, Missing, BuildHasherDefault<DefaultHasher>>,
     /// The checks that have ever been added.
     grants: u64,
 }
