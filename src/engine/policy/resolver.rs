@@ -57,7 +57,7 @@ impl Resolver {
             .store(set.ipv6_prefix.bits(), Ordering::Relaxed);
     }
 
-    pub(crate) const fn policies(&self) -> &PolicyRegistry {
+    pub const fn policies(&self) -> &PolicyRegistry {
         &self.policies
     }
 

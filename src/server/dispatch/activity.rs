@@ -286,6 +286,7 @@ impl ActivityRecorder {
     pub(crate) fn take(&self, active: &Resolver) -> ActivitySample {
         let mut collected = self.collected.lock();
         collected.drain(&self.stripes, active);
+        collected.add_grants_from_memory(active);
 
         let mut sample = ActivitySample::default();
         for (policy, Tally { checks, failures }) in mem::take(&mut collected.unsampled) {
@@ -320,6 +321,8 @@ struct Collected {
     /// Since the last sample.
     failing_callers: Vec<FailingCaller>,
     sampled_refusals: u64,
+    /// By policy, the engine's count of grants from memory at the last sample.
+    sampled_from_memory: BTreeMap<String, u64>,
 }
 
 impl Collected {
@@ -353,6 +356,24 @@ impl Collected {
                     *self.latencies.entry(bound.into()).or_default() += count;
                 }
             }
+        }
+    }
+
+    /// A decision does not say that it was made from memory, so the engine counts these.
+    fn add_grants_from_memory(&mut self, active: &Resolver) {
+        let policies = active.policies();
+        if !policies.current().has_tolerance() {
+            return;
+        }
+        let earlier = mem::take(&mut self.sampled_from_memory);
+        for metrics in policies.metrics() {
+            let sampled = earlier.get(&metrics.policy).copied().unwrap_or(0);
+            if metrics.from_memory > sampled {
+                let tally = self.unsampled.entry(metrics.policy.clone()).or_default();
+                tally.checks.from_memory = metrics.from_memory - sampled;
+            }
+            self.sampled_from_memory
+                .insert(metrics.policy, metrics.from_memory);
         }
     }
 

@@ -169,6 +169,7 @@ fn a_would_be_denial_is_also_allowed_unless_it_is_degraded() {
         degraded: 1,
         failed: 0,
         shadow_denied: 1,
+        from_memory: 0,
     };
     let sample = dispatcher.recorder().take_activity();
     assert_eq!(sample.checks, expected);

@@ -6,6 +6,8 @@ use std::time::Duration;
 use distributed_rate_limiter::{Admitted, HeaderKey, RateLimitLayer};
 use http::{HeaderName, Request, Response};
 use serde_json::json;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
@@ -16,7 +18,10 @@ use crate::support::{Cluster, Granted, HANG_TIMEOUT, now_ns};
 const LIMIT: &str = "100/2s";
 
 fn policies() -> String {
-    format!("[policy.api]\nlimit = \"{LIMIT}\"\ntolerance = \"30%\"\n")
+    format!(
+        "policy.api = {{ limit = '{LIMIT}', tolerance = '30%' }}
+        envoy = [{{ domain = 'edge', rule = [{{ match = [{{ key = 'user' }}], policy = 'api' }}] }}]"
+    )
 }
 
 fn answers_from_memory(cluster: &Cluster, index: usize) -> u64 {
@@ -41,6 +46,21 @@ async fn until_from_memory(cluster: &Cluster, index: usize, mut ask: impl AsyncF
     answered.await.expect("an answer from memory");
 }
 
+async fn until_console_shows_answers_from_memory(cluster: &Cluster) {
+    let shown = timeout(HANG_TIMEOUT, async {
+        loop {
+            let page = get(cluster.http(0), "/v1/cluster/policies/api", &[]).json();
+            assert_eq!(page["tolerance"], "30%", "{page}");
+            let mut points = page["points"].as_array().unwrap().iter();
+            if points.any(|point| point["from_memory"].as_f64().unwrap() > 0.0) {
+                break;
+            }
+            sleep(Duration::from_millis(200)).await;
+        }
+    });
+    shown.await.expect("a sample with answers from memory");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
 async fn every_node_answers_from_memory_and_the_limit_holds() {
@@ -62,6 +82,21 @@ async fn every_node_answers_from_memory_and_the_limit_holds() {
         drop(client.check("api", &key).await);
     })
     .await;
+
+    until_from_memory(&cluster, 1, async |key| {
+        let descriptor = |key| json!({ "entries": [{ "key": "user", "value": key }] });
+        let descriptors = [format!("{key}-a"), format!("{key}-b")].map(descriptor);
+        let body = json!({ "domain": "edge", "descriptors": descriptors });
+        connections[1].post("/json", &body).await.unwrap();
+    })
+    .await;
+    let mut redis = TcpStream::connect(cluster.resp(2)).await.unwrap();
+    until_from_memory(&cluster, 2, async |key| {
+        let command = format!("RATELIMIT api {key}\r\n");
+        redis.write_all(command.as_bytes()).await.unwrap();
+    })
+    .await;
+    until_console_shows_answers_from_memory(&cluster).await;
 
     let mut grants = Vec::new();
     let denied = timeout(HANG_TIMEOUT, async {

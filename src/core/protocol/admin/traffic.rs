@@ -124,8 +124,20 @@ pub struct CheckCounts {
     pub failed: u64,
     /// The would-be denials: allowed only because a limit or the policy is not enforced.
     pub shadow_denied: u64,
+    /// Granted from this node's memory, under a tolerance. If another node has forwarded such a
+    /// check, that one counts it as `allowed`.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub from_memory: u64,
 }
 extensible!(CheckCounts);
+
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference"
+)]
+const fn is_zero(count: &u64) -> bool {
+    *count == 0
+}
 
 impl CheckCounts {
     /// The number of checks with any outcome.
@@ -144,6 +156,7 @@ impl AddAssign for CheckCounts {
         self.degraded = self.degraded.saturating_add(other.degraded);
         self.failed = self.failed.saturating_add(other.failed);
         self.shadow_denied = self.shadow_denied.saturating_add(other.shadow_denied);
+        self.from_memory = self.from_memory.saturating_add(other.from_memory);
     }
 }
 

@@ -47,6 +47,8 @@ pub(super) struct Rates {
     failed: f64,
     /// Would-be denials per second. They are part of `allowed`.
     shadow_denied: f64,
+    /// Checks per second that were answered from memory. They are part of `allowed`.
+    from_memory: f64,
 }
 
 impl Rates {
@@ -57,6 +59,7 @@ impl Rates {
         self.degraded += rate(checks.degraded);
         self.failed += rate(checks.failed);
         self.shadow_denied += rate(checks.shadow_denied);
+        self.from_memory += rate(checks.from_memory);
     }
 
     pub(super) fn total(self) -> f64 {

@@ -289,6 +289,8 @@ pub(super) struct PolicyDetailView<'a> {
     #[serde(flatten)]
     limits: LimitsView<'a>,
     shadow: bool,
+    /// The share of each window that it gives up for answers from memory, as in `3%`, or null.
+    tolerance: Option<&'a str>,
     /// Sorted by name.
     tiers: Vec<TierView<'a>>,
     /// Up to 15 minutes, oldest first. A past point lacks the checks at nodes where the policy was
@@ -327,6 +329,7 @@ impl<'a> PolicyDetailView<'a> {
         Some(Self {
             limits: policy.map(LimitsView::of_policy).unwrap_or_default(),
             shadow: policy.is_some_and(|policy| policy.shadow),
+            tolerance: policy.and_then(|policy| policy.tolerance.as_deref()),
             tiers: tiers.collect(),
             points: history.policy_points(name, now_ms),
         })

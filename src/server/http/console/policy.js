@@ -3,6 +3,7 @@
 import { readPolicy, StaleGuard } from "./api.js";
 import { openDeniedKeys, refreshDeniedKeys } from "./denied-keys.js";
 import { byId, html, inputOf, sentence, update } from "./dom.js";
+import * as format from "./format.js";
 import { openHistory, refreshHistory, setHistoryRole } from "./policy-history.js";
 import { navigateOnSubmit, pageUrl } from "./router.js";
 import { checksChart, withTimes } from "./traffic.js";
@@ -65,9 +66,19 @@ async function refreshTraffic(policy) {
     detail.shadow && shadowTag(),
     isConfigured && html("div", { class: "links" }, link("overrides", "View overrides"), link("usage", "View usage")),
   );
-  update(byId("policy-summary"), header, isConfigured && limitTable(detail), detail.shadow && html("p", {}, SHADOW_MODE));
+  const notes = [detail.shadow && html("p", {}, SHADOW_MODE), detail.tolerance && html("p", {}, describeTolerance(detail))];
+  update(byId("policy-summary"), header, isConfigured && limitTable(detail), notes);
   update(byId("trial-advice"), sentence(trialAdvice(detail)));
   chart.show(withTimes(detail.points, Date.now()));
+}
+
+function describeTolerance({ tolerance, points }) {
+  const setting = `The policy has a tolerance of ${tolerance}.`;
+  const now = points.at(-1);
+  if (!now?.allowed) return setting;
+  // The nodes take their samples at different moments.
+  const share = Math.min(now.from_memory / now.allowed, 1);
+  return `${setting} Of its allowed checks, ${format.percent(share)} are answered from memory.`;
 }
 
 const hasShadowLimits = (detail) => [detail, ...detail.tiers].some(({ shadow_limits }) => shadow_limits.length > 0);
