@@ -169,7 +169,7 @@ def bar(start, end, y, style):
 
 def limit_row(name, admitted, permits, scale, y):
     """Draws a bar, whose part beyond the limit has another colour."""
-    is_ours = name == OURS
+    is_ours = name.startswith(OURS)
     limit_x = LIMIT_AXIS + permits * scale
     end_x = LIMIT_AXIS + admitted * scale
     yield text(LIMIT_MARGIN, y, name, "ours title" if is_ours else "")

@@ -24,6 +24,7 @@ class GrpcSystem(System):
             "addresses": ",".join(self.grpc_addresses),
             "policy": RECIPE,
             "keys": load.keys,
+            **({"skewed": 1} if load.is_skewed else {}),
             "rate": load.rate,
             "in_flight": load.in_flight,
             "seconds": seconds,

@@ -100,6 +100,8 @@ struct Options {
     /// Over gRPC, this is the name of the descriptor's entry, or [`RECIPE`].
     policy: String,
     keys: usize,
+    /// Whether the key of rank n gets 1/n of the first key's checks (Zipf's law).
+    is_skewed: bool,
     /// Checks per second, or 0 to keep `in_flight` checks in flight instead.
     rate: f64,
     in_flight: usize,
@@ -128,6 +130,7 @@ impl Options {
                 .collect(),
             policy: get(values, "policy"),
             keys: get(values, "keys"),
+            is_skewed: values.contains_key("skewed"),
             rate: get(values, "rate"),
             in_flight: get(values, "in_flight"),
             duration: Duration::from_secs_f64(get(values, "seconds")),
@@ -487,7 +490,11 @@ impl Generator {
                 continue;
             };
             // A prime scatters the keys.
-            let key = self.started * 7919 % self.options.keys;
+            let mut key = self.started * 7919 % self.options.keys;
+            if self.options.is_skewed {
+                let keys = self.options.keys as f64;
+                key = keys.powf(key as f64 / keys) as usize;
+            }
             let connection = &mut self.connections[index];
             connection.queue(&self.options.policy, key, now)?;
             if !connection.is_full() {

@@ -1,7 +1,7 @@
 """Measures who keeps to a limit under bursts, a partition and a crash, and draws the README's picture.
 
 Writes benches/results/limit.md and src/docs/images/limit.svg, and the raw data to
-target/bench/limit.json. Takes about five minutes, and needs root for its network namespaces.
+target/bench/limit.json. Takes about ten minutes, and needs root for its network namespaces.
 See src/docs/reference/benchmarks.md for the method.
 """
 
@@ -27,6 +27,7 @@ from network import ZONES, Network
 from systems import (
     KEY, Increx, Limit, LuaBucket, LuaCounter, LuaLog, RedisPort, RespConnection, encode_command,
 )  # fmt: skip
+from tolerance import TolerantRedisPort
 
 # The whole run lies in one window, so any excess is due to the fault. The permits are those of the
 # bursts, so that the picture has one scale.
@@ -35,6 +36,7 @@ CHECK_INTERVAL_SECONDS = 0.2
 SECONDS_AFTER_FAULT = 25
 ROUND_TRIP_MS = 2
 WAIT_TIMEOUT_MS = 1000
+WITH_TOLERANCE = f"{chart.OURS}, tolerance"
 
 
 class Nodes(zones.Nodes):
@@ -51,6 +53,16 @@ class Nodes(zones.Nodes):
     def connect_from(self, zone):
         connection = RespConnection(self.resp_addresses[ZONES.index(zone)])
         return lambda: connection.call(self.request())[0] == "0"
+
+
+class TolerantNodes(Nodes, TolerantRedisPort):
+    pass
+
+
+class TolerantBursts(TolerantRedisPort):
+    """Three replicas, since a tolerance has no effect on a single node."""
+
+    window_seconds = accuracy.EDGE_LIMIT.seconds
 
 
 class Sentinel(zones.Redis):
@@ -151,7 +163,12 @@ def admitted_across(fault, programs, system):
 
 
 def measure_fault(fault, programs):
-    systems = {chart.OURS: Nodes, "Redis, exact + WAIT": SentinelWithWait, "Redis, exact script": Sentinel}
+    systems = {
+        chart.OURS: Nodes,
+        WITH_TOLERANCE: TolerantNodes,
+        "Redis, exact + WAIT": SentinelWithWait,
+        "Redis, exact script": Sentinel,
+    }
     # The load is light, and each system has a network of its own, so they can run side by side.
     with ThreadPoolExecutor(len(systems)) as pool:
         return dict(zip(systems, pool.map(partial(admitted_across, fault, programs), systems.values())))
@@ -160,6 +177,7 @@ def measure_fault(fault, programs):
 def measure_bursts(programs):
     systems = {
         chart.OURS: RedisPort,
+        WITH_TOLERANCE: TolerantBursts,
         "Redis, exact script": LuaLog,
         "Redis, approx. window": LuaCounter,
         "Redis, token bucket": LuaBucket,

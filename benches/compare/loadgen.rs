@@ -75,6 +75,8 @@ struct Options {
     grant_index: usize,
     grant_value: String,
     keys: u64,
+    /// Whether the key of rank n gets 1/n of the first key's checks (Zipf's law).
+    is_skewed: bool,
     threads: usize,
     connections: usize,
     /// Checks in flight per connection, in a closed loop.
@@ -102,6 +104,7 @@ impl Options {
             grant_index: get(values, "grant_index"),
             grant_value: get(values, "grant_value"),
             keys: get(values, "keys"),
+            is_skewed: values.contains_key("skewed"),
             threads: get(values, "threads"),
             connections: get(values, "connections"),
             depth: get(values, "depth"),
@@ -111,7 +114,7 @@ impl Options {
     }
 }
 
-/// Writes requests for uniformly random keys.
+/// Writes requests for random keys.
 struct Requests<'a> {
     options: &'a Options,
     key_offset: usize,
@@ -162,6 +165,10 @@ impl Requests<'_> {
         self.random ^= self.random << 17;
 
         let mut key = self.random % self.options.keys;
+        if self.options.is_skewed {
+            let keys = self.options.keys as f64;
+            key = keys.powf(key as f64 / keys) as u64;
+        }
         let start = output.len() + self.key_offset;
         output.extend_from_slice(self.options.request.as_bytes());
         for digit in output[start..][..KEY_PLACEHOLDER.len()].iter_mut().rev() {

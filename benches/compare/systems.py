@@ -34,6 +34,8 @@ class Load:
     limit: Limit = Limit(1000, 60)
     # Checks per second in an open loop, or 0 for a closed loop.
     rate: int = 0
+    # Whether the keys follow Zipf's law. The Rust client's load is always uniform.
+    is_skewed: bool = False
 
 
 def encode_command(*words):
@@ -112,6 +114,7 @@ class TcpSystem(System):
             "grant_index": self.grant_index,
             "grant_value": self.grant_value,
             "keys": load.keys,
+            **({"skewed": 1} if load.is_skewed else {}),
             "threads": min(HALF_OF_THE_CORES, load.connections),
             "connections": load.connections,
             "depth": load.in_flight // load.connections,
@@ -290,6 +293,13 @@ class IncrexWithWait(Increx):
         connection = RespConnection(self.address)
         connection.call(encode_command("INCR", "probe"))
         return connection.call(encode_command("WAIT", 2, 1000)) == "2"
+
+
+class IncrexWithoutWait(IncrexWithWait):
+    name = "Redis, INCREX without WAIT"
+    durability = "on the primary, but a failover loses what it has not sent"
+    protocol = Increx.protocol
+    transport = Increx.transport
 
 
 class RedisScript(Redis):

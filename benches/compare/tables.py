@@ -100,9 +100,14 @@ def cells(kind, reports):
         "server CPU per check, ns": summary(lambda r: r["server_cpu_ns"]),
         "client CPU, ns": f"{median(r['client_cpu_ns'] for r in reports):,.0f}",
         **counts,
-        "granted": granted,
+        "granted": granted + from_memory(reports),
         "failed or not sent": f"{total('errors') + total('not_sent'):,}",
     }
+
+
+def from_memory(reports: list[dict[str, float]]) -> str:
+    shares = [report["from_memory"] for report in reports if "from_memory" in report]
+    return f", {100 * median(shares):.0f} % of them from memory" if shares else ""
 
 
 def command_rows(reports):

@@ -15,12 +15,14 @@ import harness
 import install
 import overload
 import systems
+import tolerance
 from harness import BenchError, Cluster
 
 SECONDS = 2
 WAYS = ["http", "grpc", "resp", "rust"]
 # Far more than the nodes decide in a second.
 FLOOD_RATE = 100_000
+LOADS = [systems.Load(1, 1), systems.Load(48, 48), systems.Load(18, 864)]
 
 OTHER_LIMITS = """
 [policy.bucket]
@@ -53,18 +55,22 @@ def train_with_every_way(binaries):
         nodes.stop()
 
 
-def train_with(system, binaries):
+def train_with(system, programs):
     """Sends the requests of one of the systems of `tools/bench replicas`."""
-    programs = {
-        "ratelimitd": binaries / "ratelimitd",
-        "loadgen": install.load_generator(harness.PROGRAMS),
-        "flood": install.flood_generator(harness.PROGRAMS),
-    }
-    loads = [systems.Load(1, 1), systems.Load(48, 48), systems.Load(18, 864)]
-    with system(programs, loads[0].limit) as nodes:
-        for load in loads:
+    with system(programs, systems.Load.limit) as nodes:
+        for load in LOADS:
             nodes.generate(load, SECONDS)
         nodes.stop()
+
+
+def train_with_tolerance(programs: dict[str, object]) -> None:
+    # With a short window, the answers from memory begin sooner.
+    limit = systems.Limit(1000, 5)
+    for system in (tolerance.TolerantHttp, tolerance.TolerantResp, tolerance.TolerantGrpc):
+        way = system(programs, limit)
+        for load in LOADS:
+            way.generate(load, SECONDS)
+    way.nodes.stop()
 
 
 def main():
@@ -75,8 +81,14 @@ def main():
 
     binaries = Path(sys.argv[1]).resolve()
     train_with_every_way(binaries)
-    train_with(systems.ReplicatedHttp, binaries)
-    train_with(envoy.ReplicatedGrpc, binaries)
+    programs = {
+        "ratelimitd": binaries / "ratelimitd",
+        "loadgen": install.load_generator(harness.PROGRAMS),
+        "flood": install.flood_generator(harness.PROGRAMS),
+    }
+    train_with(systems.ReplicatedHttp, programs)
+    train_with(envoy.ReplicatedGrpc, programs)
+    train_with_tolerance(programs)
 
 
 if __name__ == "__main__":

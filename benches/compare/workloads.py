@@ -13,9 +13,11 @@ from admin import AdminWorkload
 from envoy import EnvoyRatelimit, ReplicatedGrpc
 from harness import MOST_DEFAULT_WORKERS
 from systems import (
-    FewQuicClients, Gubernator, Increx, IncrexWithWait, Leases, Limit, Load, LuaCounter, LuaLog,
-    OneReplica, Quic, RedisPort, ReplicatedHttp, ReplicatedRedisPort, ThreeReplicas, ThrottleCrab,
+    FewQuicClients, Gubernator, Increx, IncrexWithoutWait, IncrexWithWait, Leases, Limit, Load,
+    LuaCounter, LuaLog, OneReplica, Quic, RedisPort, ReplicatedHttp, ReplicatedRedisPort,
+    ThreeReplicas, ThrottleCrab,
 )  # fmt: skip
+from tolerance import TolerantGrpc, TolerantHttp, TolerantResp
 
 
 @dataclass(frozen=True)
@@ -169,6 +171,39 @@ REPLICA_WORKLOADS = [
     FailoverWorkload("failover-pause", "SIGSTOP of one of three nodes", signal.SIGSTOP),
 ]  # fmt: skip
 
+TOLERANT = [TolerantHttp, IncrexWithWait, IncrexWithoutWait, TolerantGrpc, EnvoyRatelimit]
+TOLERANT_PAIRS = [
+    (TolerantHttp, IncrexWithWait),
+    (TolerantHttp, IncrexWithoutWait),
+    (TolerantGrpc, EnvoyRatelimit),
+]
+
+
+def with_tolerance(permits: int, keys: str, clients: int, *others: type) -> LoadWorkload:
+    load = Load(clients, clients, limit=Limit(permits, 60), is_skewed=keys == "skewed")
+    return LoadWorkload(
+        f"tolerance-{permits}-{keys}-{clients}", f"{permits}/min, {keys} keys, {clients} in flight",
+        "latency" if clients == 1 else "throughput", load, [*TOLERANT, *others], TOLERANT_PAIRS,
+    )  # fmt: skip
+
+
+FOR_COMPARISON = [TolerantResp, ReplicatedHttp, ReplicatedGrpc]
+TOLERANT_ONE_AT_A_TIME = with_tolerance(1000, "uniform", 1, *FOR_COMPARISON)
+TOLERANT_MANY_CLIENTS = with_tolerance(1000, "uniform", 48, *FOR_COMPARISON)
+TOLERANT_SKEWED = with_tolerance(1000, "skewed", 48)
+TOLERANT_STEADY = LoadWorkload(
+    "tolerance-steady", "1000/min, uniform keys, 1,000 checks/s",
+    "server-cpu", Load(48, 480, rate=1000), TOLERANT, TOLERANT_PAIRS,
+)  # fmt: skip
+TOLERANCE_WORKLOADS = [
+    TOLERANT_STEADY,
+    TOLERANT_ONE_AT_A_TIME,
+    TOLERANT_MANY_CLIENTS,
+    with_tolerance(1000, "skewed", 1),
+    TOLERANT_SKEWED,
+    *(with_tolerance(100, keys, clients) for keys in ("uniform", "skewed") for clients in (1, 48)),
+]
+
 SDK_WORKLOADS = [
     LoadWorkload(
         "sdks-one-at-a-time", "One caller", "client-cpu",
@@ -207,5 +242,6 @@ SUITES = {
     "single": Suite("One node, one replica", "single.md", SINGLE_NODE_WORKLOADS, has_chart=True),
     # A QUIC client connects to every node, and those handshakes would distort a shorter run.
     "replicas": Suite("Three nodes on one machine", "replicas.md", REPLICA_WORKLOADS, seconds=4),
+    "tolerance": Suite("Three nodes that answer from memory", "tolerance.md", TOLERANCE_WORKLOADS),
     "sdks": Suite("The SDKs and the admin commands, with one node and one replica", "sdks.md", SDK_WORKLOADS),
 }

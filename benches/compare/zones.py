@@ -1,6 +1,6 @@
 """Measures the latency of a replicated check across three zones, beside Redis with `WAIT 1`.
 
-Writes zones.md, and the raw data to target/bench/zones.json. Takes about 15 minutes, and needs
+Writes zones.md, and the raw data to target/bench/zones.json. Takes about 20 minutes, and needs
 root for its network namespaces. See src/docs/reference/benchmarks.md for the method.
 """
 
@@ -20,8 +20,9 @@ import sdks
 from compare import version
 from harness import PROGRAMS, BenchError
 from network import ZONES, Network
-from systems import IncrexWithWait, Load, ReplicatedRedisPort
+from systems import IncrexWithoutWait, IncrexWithWait, Load, ReplicatedRedisPort
 from tables import table
+from tolerance import TolerantRedisPort
 
 LOADS = {
     "Idle: one check at a time": Load(connections=1, in_flight=1),
@@ -96,6 +97,10 @@ class Nodes(ReplicatedRedisPort):
         return report["latency_us"]["mean"] / 1000
 
 
+class TolerantNodes(Nodes, TolerantRedisPort):
+    pass
+
+
 class Redis(IncrexWithWait):
     """A primary in the first zone, and a replica in each of the others."""
 
@@ -110,7 +115,8 @@ class Redis(IncrexWithWait):
         with self.network.enter(host):
             super().spawn_redis(host, port, *options, "--protected-mode", "no")
 
-    def measure_pool(self, _zone, load, seconds):
+    def measure_pool(self, protocol, _zone, load, seconds):
+        self.protocol = protocol
         pooled = dataclasses.replace(load, connections=min(load.in_flight, REDIS_POOL_SIZE))
         self.generate(pooled, WARM_UP_SECONDS)
         report = self.generate(pooled, seconds)
@@ -118,7 +124,7 @@ class Redis(IncrexWithWait):
         return report["latency_us"]["mean"] / 1000
 
 
-def list_clients(nodes, redis):
+def list_clients(nodes, tolerant, redis):
     """Returns a function of the zone, the load and the seconds for each row of the results."""
     return {
         "Python SDK, threads": partial(nodes.measure_sdk, "python", "sdk"),
@@ -129,7 +135,11 @@ def list_clients(nodes, redis):
         "Rust client, always to the owner": partial(nodes.measure_rust_client, "owners"),
         "Rust client, through one node of its zone": partial(nodes.measure_rust_client, "endpoints"),
         "Redis port of a node in its zone, one connection": nodes.measure_redis_port,
-        Redis.name: redis.measure_pool,
+        "Python SDK, threads, with a tolerance": partial(tolerant.measure_sdk, "python", "sdk"),
+        "Rust client, with a tolerance": partial(tolerant.measure_rust_client, None),
+        "Redis port, with a tolerance": tolerant.measure_redis_port,
+        Redis.name: partial(redis.measure_pool, IncrexWithWait.protocol),
+        IncrexWithoutWait.name: partial(redis.measure_pool, IncrexWithoutWait.protocol),
     }
 
 
@@ -252,9 +262,9 @@ def main():
         }
         # All clients share one cluster, because forming one across zones takes several seconds.
         with network.enter(ZONES[0]), Nodes(programs, network, args.nodes) as nodes:
-            with Redis(programs, network) as redis:
+            with TolerantNodes(programs, network, args.nodes) as tolerant, Redis(programs, network) as redis:
                 for index in range(args.rounds):
-                    clients = rotated(list_clients(nodes, redis), index, args.rounds)
+                    clients = rotated(list_clients(nodes, tolerant, redis), index, args.rounds)
                     run_round(network, clients, args.seconds, results)
 
     harness.write_raw_results("zones.json", results)
