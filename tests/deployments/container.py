@@ -288,7 +288,7 @@ def wait_until_healthy():
 
 
 def compose_guide():
-    blocks = manual_blocks("operations/cluster.md", "Try a cluster with Docker Compose")
+    blocks = manual_blocks("operations/compose.md", "Try a cluster with Docker Compose")
     # The reader types all of them into one shell, whose first line sets COMPOSE_FILE.
     export = blocks[0].splitlines()[0]
     up, wait, print_token, kill, status, start, renew = (f"{export}\n{block}" for block in blocks)

@@ -32,6 +32,7 @@ from support import (
 CLUSTER = "operations/cluster.md"
 INSTALLING = "operations/installing.md"
 SINGLE_NODE = "operations/single-node.md"
+VARIANTS = "operations/single-node-variants.md"
 CERTIFICATES = "operations/certificates.md"
 UPGRADING = "operations/upgrading.md"
 
@@ -268,7 +269,7 @@ def follow_single_node_guide(node, caller):
     accept_http(node, caller)
 
     step("accepting QUIC from other machines")
-    configure, issue, check = manual_blocks(SINGLE_NODE, "QUIC for the service")
+    configure, issue, check = manual_blocks(VARIANTS, "QUIC for the service")
     node.run(configure)
     node.run(issue)
     # The user must be able to copy what sudo has created.
@@ -381,12 +382,12 @@ def follow_wheel_guide(caller):
     with running(start):
         assert_contains(paste(check), "HTTP/1.1 200")
 
-    [start] = manual_blocks(SINGLE_NODE, "HTTP for a node in a terminal")
+    [start] = manual_blocks(VARIANTS, "HTTP for a node in a terminal")
     with running(start):
         caller.receive(home / "data/client.token")
         assert_needs_token(caller)
 
-    [start] = manual_blocks(SINGLE_NODE, "QUIC for a node in a terminal")
+    [start] = manual_blocks(VARIANTS, "QUIC for a node in a terminal")
     [renew] = manual_blocks(CERTIFICATES, "A node of `ratelimitd start`")
     with running(start) as node:
         paste(renew)
@@ -398,8 +399,8 @@ def follow_wheel_guide(caller):
         caller.receive(home / "data/certs")
         caller.run("ratelimitctl check api user-42 --endpoints limits-1.example:7400 --certs certs")
 
-    [settings] = manual_blocks(SINGLE_NODE, "Switch from `start` to `serve`", "toml")
-    [serve] = manual_blocks(SINGLE_NODE, "Switch from `start` to `serve`")
+    [settings] = manual_blocks(VARIANTS, "Switch from `start` to `serve`", "toml")
+    [serve] = manual_blocks(VARIANTS, "Switch from `start` to `serve`")
     (home / "node.toml").write_text(settings)
     with running(serve):
         paste("ratelimitctl status")
