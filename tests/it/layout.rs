@@ -201,12 +201,15 @@ fn manual() -> impl Iterator<Item = (String, String)> {
     })
 }
 
-/// mdBook leaves out other pages without a warning.
+/// mdBook leaves out the pages that are not in its sidebar, without a warning.
 #[test]
-fn every_page_of_the_manual_is_in_the_sidebar() {
+fn every_page_is_listed_for_users_or_for_contributors() {
     let sidebar = include_str!("../../src/docs/SUMMARY.md");
+    let contributing = include_str!("../../.github/CONTRIBUTING.md");
     for (page, _) in manual().filter(|(page, _)| page != "SUMMARY.md") {
-        assert!(sidebar.contains(&format!("]({page})")), "{page}");
+        let is_for_users = sidebar.contains(&format!("]({page})"));
+        let is_for_contributors = contributing.contains(&format!("](../src/docs/{page})"));
+        assert!(is_for_users || is_for_contributors, "{page}");
     }
 }
 

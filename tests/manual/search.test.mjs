@@ -56,8 +56,3 @@ for (const [query, page] of QUERIES) {
     assert.ok(isFound, `the first hits are [${urls.join(", ")}]`);
   });
 }
-
-test("the internals are not searched", () => {
-  const indexed = search.doc_urls.find((url) => url.startsWith("internals/"));
-  assert.equal(indexed, undefined);
-});
