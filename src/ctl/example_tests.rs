@@ -1,18 +1,22 @@
 //! Checks the examples in the help texts of both programs against the programs' own parsers.
 
-use std::fs;
-
 use clap::Command;
 use regex::Regex;
-
-/// The page that is generated from the help texts.
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/cli.md");
 
 fn programs() -> [Command; 2] {
     [
         crate::command_line(),
         ratelimit_server::daemon::command_line(),
     ]
+}
+
+/// Returns the help texts of `command` and of the commands below it, without wrapping their lines.
+fn help_texts(command: &Command) -> String {
+    let mut texts = command.clone().term_width(0).render_long_help().to_string();
+    for subcommand in command.get_subcommands().filter(|it| !it.is_hide_set()) {
+        texts.push_str(&help_texts(subcommand));
+    }
+    texts
 }
 
 /// Returns the command lines in the examples of `page` that run `program`, without the shell's
@@ -34,7 +38,7 @@ fn examples(page: &str, program: &str) -> Vec<String> {
 
 #[test]
 fn every_example_is_a_valid_command_line() {
-    let page = fs::read_to_string(PAGE).unwrap();
+    let page: String = programs().iter().map(help_texts).collect();
     for program in programs() {
         let examples = examples(&page, program.get_name());
         assert!(!examples.is_empty(), "{}", program.get_name());

@@ -2,7 +2,6 @@
 //!
 //! `UPDATE_MANUAL=1 tools/test reference::` rewrites them all.
 
-mod cli;
 mod close_codes;
 mod metrics;
 mod settings;
