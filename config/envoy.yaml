@@ -27,12 +27,12 @@ static_resources:
                   - name: envoy.filters.http.cors
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.cors.v3.Cors
-                  # The first stage stops a few attackers without asking a node. Each address and API key
+                  # The local limit stops a few attackers without asking a node. Each address and API key
                   # may send 500 requests a second. Keep that above your highest limit. It needs Envoy 1.34.
                   - name: envoy.filters.http.local_ratelimit
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.local_ratelimit.v3.LocalRateLimit
-                      stat_prefix: first_stage
+                      stat_prefix: local_limit
                       status: { code: ServiceUnavailable }
                       filter_enabled: { default_value: { numerator: 100 } }
                       filter_enforced: { default_value: { numerator: 100 } }
