@@ -11,7 +11,11 @@ from envoy import EnvoyRatelimit, ReplicatedGrpc
 from harness import RESULTS, ROOT
 from systems import IncrexWithWait, ReplicatedHttp, ReplicatedRedisPort, ThreeReplicas
 from tables import table
-from workloads import MANY_CLIENTS, ONE_AT_A_TIME, PIPELINED, STEADY_LOADS
+from tolerance import TolerantGrpc, TolerantHttp
+from workloads import (
+    MANY_CLIENTS, ONE_AT_A_TIME, PIPELINED, STEADY_LOADS, TOLERANCE_WORKLOADS, TOLERANT_MANY_CLIENTS,
+    TOLERANT_ONE_AT_A_TIME, TOLERANT_SKEWED, TOLERANT_STEADY,
+)  # fmt: skip
 
 PAGES = [ROOT / "README.md", ROOT / "src/docs/operations/capacity.md"]
 BLOCK = re.compile(r"(<!-- figures: (\S+) -->\n).*?(<!-- end of figures -->)", re.DOTALL)
@@ -38,44 +42,68 @@ def number(cell):
 
 
 def replicas(workload, system, column):
-    return number(read_table("replicas.md", workload.title)[system.name][column])
+    page = "tolerance.md" if workload in TOLERANCE_WORKLOADS else "replicas.md"
+    return number(read_table(page, workload.title)[system.name][column])
 
 
 def round_up(value, step):
     return math.ceil(value / step) * step
 
 
+def row(way, measure, values, unit, best, decimals=0):
+    cells = [f"{value:,.{decimals}f} {unit}" for value in values]
+    winner = values.index(best(values))
+    cells[winner] = f"**{cells[winner]}**"
+    return {"Interface": way, "Measure": measure, "This project": cells[0], "Alternative": cells[1]}
+
+
+def throughput(way, measure, workload, systems):
+    values = [round(replicas(workload, system, "checks/s"), -3) for system in systems]
+    return row(way, measure, values, "checks/s", max)
+
+
+def latency(way, workload, systems):
+    values = [replicas(workload, system, "p50, µs") for system in systems]
+    return row(way, "Latency, one at a time", values, "µs", min)
+
+
+def cpu(way, load, workload, systems):
+    values = [replicas(workload, system, SERVER_CPU) / 1000 for system in systems]
+    return row(way, f"CPU per check, {load}", values, "µs", min)
+
+
+def across_zones(client):
+    zones = read_table("zones.md", "Idle: one check at a time")
+    values = [number(zones[name]["latency, ms"]) for name in (client, IncrexWithWait.name)]
+    return row("Python SDK", "Latency, [zones 8 ms apart][zones]", values, "ms", min, decimals=1)
+
+
 def comparison():
-    def row(way, measure, values, unit, best, decimals=0):
-        cells = [f"{value:,.{decimals}f} {unit}" for value in values]
-        winner = values.index(best(values))
-        cells[winner] = f"**{cells[winner]}**"
-        return {"Way in": way, "Measure": measure, "This project": cells[0], "Alternative": cells[1]}
-
-    def throughput(way, measure, workload, systems):
-        values = [round(replicas(workload, system, "checks/s"), -3) for system in systems]
-        return row(way, measure, values, "checks/s", max)
-
-    def microseconds(way, measure, workload, systems, column, per_microsecond):
-        values = [replicas(workload, system, column) / per_microsecond for system in systems]
-        return row(way, measure, values, "µs", min)
-
-    def cpu(way, load, workload, systems):
-        return microseconds(way, f"CPU per check, {load}", workload, systems, SERVER_CPU, 1000)
-
     http = (ReplicatedHttp, IncrexWithWait)
     grpc = (ReplicatedGrpc, EnvoyRatelimit)
     resp = (ReplicatedRedisPort, IncrexWithWait)
-    zones = read_table("zones.md", "Idle: one check at a time")
-    across_zones = [number(zones[name]["latency, ms"]) for name in ("Python SDK, threads", http[1].name)]
     return table([
         throughput("HTTP", "Throughput, 48 in flight", MANY_CLIENTS, http),
         cpu("HTTP", "at 1,000 a second", STEADY_LOADS[1000], http),
-        microseconds("HTTP", "Latency, one at a time", ONE_AT_A_TIME, http, "p50, µs", 1),
-        row("Python SDK", "Latency, [zones 8 ms apart][zones]", across_zones, "ms", min, decimals=1),
+        latency("HTTP", ONE_AT_A_TIME, http),
+        across_zones("Python SDK, threads"),
         cpu("Envoy's gRPC", "48 in flight", MANY_CLIENTS, grpc),
         cpu("Envoy's gRPC", "at 1,000 a second", STEADY_LOADS[1000], grpc),
         throughput("Redis protocol", "Throughput, pipelined", PIPELINED, resp),
+    ])  # fmt: skip
+
+
+def with_tolerance() -> str:
+    http = (TolerantHttp, IncrexWithWait)
+    grpc = (TolerantGrpc, EnvoyRatelimit)
+    return table([
+        throughput("HTTP", "Throughput, 48 in flight", TOLERANT_MANY_CLIENTS, http),
+        throughput("HTTP", "The same, with skewed keys", TOLERANT_SKEWED, http),
+        cpu("HTTP", "at 1,000 a second", TOLERANT_STEADY, http),
+        latency("HTTP", TOLERANT_ONE_AT_A_TIME, http),
+        across_zones("Python SDK, threads, with a tolerance"),
+        throughput("Envoy's gRPC", "Throughput, 48 in flight", TOLERANT_MANY_CLIENTS, grpc),
+        latency("Envoy's gRPC", TOLERANT_ONE_AT_A_TIME, grpc),
     ])  # fmt: skip
 
 
@@ -89,7 +117,7 @@ def cores():
     ]
     rows = []
     for way, system, bound in ways:
-        row = {"Way in": way}
+        row = {"Interface": way}
         for rate, workload in STEADY_LOADS.items():
             used = rate * replicas(workload, system, SERVER_CPU) / 1e9
             row[f"{rate:,} checks/s"] = f"{round_up(HEADROOM * used, 0.1):.1f} cores"
@@ -107,7 +135,7 @@ def traffic():
     rows = []
     for way, system in ways.items():
         size = replicas(ONE_AT_A_TIME, system, "network bytes")
-        rows.append({"Way in": way, "Traffic per check": f"{round_up(size, 100):,} bytes"})
+        rows.append({"Interface": way, "Traffic per check": f"{round_up(size, 100):,} bytes"})
     return table(rows)
 
 
@@ -139,7 +167,7 @@ def recovery():
     }])  # fmt: skip
 
 
-BLOCKS = {block.__name__: block for block in (comparison, cores, traffic, memory, recovery)}
+BLOCKS = {block.__name__: block for block in (comparison, with_tolerance, cores, traffic, memory, recovery)}
 
 
 def with_current_figures(text):

@@ -365,7 +365,7 @@ def sweep(generator, args, faults):
         rows.append(flood(f"{factor:g} x", load, capacity))
 
     # A denial costs less than a grant, so one spent key has a capacity of its own.
-    # Through nginx, that would only be the rate of the first stage.
+    # Through nginx, that would only be the rate of the local limit.
     if generator.name != "nginx":
         capacity = find_capacity(generator, "spent", 1, args.seconds)
     flood("2 x, one key", Load("spent", 1, round(2 * capacity), args.seconds), capacity)
