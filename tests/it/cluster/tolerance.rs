@@ -64,7 +64,8 @@ async fn until_console_shows_answers_from_memory(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
 async fn every_node_answers_from_memory_and_the_limit_holds() {
-    let cluster = Cluster::start_replicated(3, 3, &policies()).await;
+    let settings = "[resp]\nlisten = '127.0.0.1:0'\n";
+    let cluster = Cluster::start_with(3, 3, &policies(), settings).await;
     cluster.wait_in_sync().await;
     let mut connections = Vec::new();
     for index in 0..3 {
