@@ -40,6 +40,10 @@ type Cause struct {
 	// estimates of the key's open reservations. They can be settled for less at any
 	// moment, so the retry time is then only a short hint.
 	Reserved bool `json:"reserved,omitempty"`
+
+	// Tolerance reports whether the check would fit into the limit without the
+	// share that the policy's tolerance setting gives up.
+	Tolerance bool `json:"tolerance,omitempty"`
 }
 
 // String returns the type, followed by the limit if there is one. Examples are "limit 100/min" and

@@ -213,6 +213,18 @@ func TestConcurrencyDenialHasNoWindowAndIsNotCached(t *testing.T) {
 	}
 }
 
+func TestCauseSaysThatOnlyTheToleranceWasLeft(t *testing.T) {
+	client := stubClient(t, func(*http.Request) string {
+		return `{"allowed": false, "decisions": [{"policy": "p", "source": "owner",
+			"cause": {"type": "limit", "limit": "100/min", "tolerance": true}}]}`
+	})
+	decision, err := client.Check(t.Context(), "p", "k")
+	want := Cause{Type: CauseLimit, Limit: "100/min", Tolerance: true}
+	if err != nil || decision.Cause != want {
+		t.Errorf("cause = %#v, %v; want %#v", decision.Cause, err, want)
+	}
+}
+
 func TestListingContinuesAfterAnEmptyPage(t *testing.T) {
 	client := stubClient(t, func(r *http.Request) string {
 		if strings.HasSuffix(r.URL.RawQuery, "&cursor=second&policy=p") {

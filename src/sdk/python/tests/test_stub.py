@@ -81,6 +81,14 @@ def stub(respond: Callable[[bytes], object]) -> Callable[[socket.socket], None]:
     return handle
 
 
+def test_a_cause_says_that_only_the_tolerance_was_left(connect: Connect) -> None:
+    denied = result(False)
+    denied["decisions"][0]["cause"] = {"type": "limit", "limit": "100/min", "tolerance": True}
+    with listen(stub(lambda _: denied)) as url:
+        decision = connect([url]).check("p", "k")
+    assert decision.cause == drl.DenialCause("limit", "100/min", tolerance=True)
+
+
 def test_the_time_to_live_of_a_waiter_starts_at_a_renewal(clock: Clock) -> None:
     state = ReservationState(Core("http://node"), [("p", "k")], 30, 60, None, None, max_wait=600)
     opening = state.open()

@@ -287,7 +287,8 @@ function decodeCause(body: Json): DenialCause {
   const type = field(body, "type", "string") as DenialCause["type"];
   if (type !== "limit") return { type };
   const limit = field(body, "limit", "string");
-  return body.reserved === true ? { type, limit, reserved: true } : { type, limit };
+  if (body.reserved === true) return { type, limit, reserved: true };
+  return body.tolerance === true ? { type, limit, tolerance: true } : { type, limit };
 }
 
 export function decodeCharges(body: Json, checkCount: number): Charge[] {

@@ -48,6 +48,8 @@ export type DenialCause =
        * be settled for less at any moment, so the retry time is then only a short hint.
        */
       readonly reserved?: true;
+      /** Set if the check would fit without the share that the policy's `tolerance` gives up. */
+      readonly tolerance?: true;
     }
   | {
       /**

@@ -271,6 +271,15 @@ test("the outcome of a decision that a node degraded has a cause", async (t) => 
   assert.equal(error.code, "counts-unavailable");
 });
 
+test("a cause says that only the tolerance was left", async (t) => {
+  const cause = { type: "limit", limit: "100/min", tolerance: true };
+  const denied = result(false);
+  const decisions = denied.decisions.map((each) => ({ ...each, cause }));
+  const { client } = stub(t, () => json(200, { ...denied, decisions }));
+  const decision = await client.check("p", "k");
+  assert.deepEqual(decision.cause, cause);
+});
+
 test("requests from before a recovery do not open the breaker", async (t) => {
   const respond = ({ pathname }: URL) => {
     if (pathname === "/v1/check") return json(200, result(true));

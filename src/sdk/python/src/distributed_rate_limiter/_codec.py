@@ -194,7 +194,8 @@ def _parse_decision(body: Any) -> Decision:
     if "cause" in body:
         cause = body["cause"]
         is_reserved = cause.get("reserved", False)
-        decision.cause = DenialCause(cause["type"], cause.get("limit"), is_reserved)
+        is_tolerance = cause.get("tolerance", False)
+        decision.cause = DenialCause(cause["type"], cause.get("limit"), is_reserved, is_tolerance)
         decision.permanent_block = body.get("permanent_block", False)
     if "limits" in body:
         decision.limits = tuple(

@@ -82,6 +82,8 @@ class DenialCause:
 
     They can be settled for less at any moment, so the retry time is then only a short hint.
     """
+    tolerance: bool = False
+    """Whether the check would fit without the share that the policy's `tolerance` gives up."""
 
     def __str__(self) -> str:
         return self.limit or self.type
