@@ -3,36 +3,16 @@
 import http from "node:http";
 import https from "node:https";
 import net from "node:net";
-import { createSecureContext } from "node:tls";
+import { createSecureContext, type SecureContext } from "node:tls";
 import { ProtocolError } from "./errors.js";
 import { AddressOrder, backgroundLookup, sharedLookup } from "./node-lookup.js";
+import { type Connection, Pool } from "./node-pool.js";
 import { timeoutWithGrace } from "./timers.js";
-import {
-  connectionError,
-  MAX_CONNECTIONS,
-  type TlsOptions,
-  type Transport,
-  timeoutError,
-} from "./transport.js";
+import { connectionError, type TlsOptions, type Transport, timeoutError } from "./transport.js";
 
-// Nodes close connections that have been idle for two minutes. Closing them first avoids a race.
-const POOL = { keepAlive: true, maxFreeSockets: MAX_CONNECTIONS, timeout: 60_000 };
 const MAX_TRUSTED_IDLE_MS = 1000;
 /** Finds a degraded decision or an outage's error, also in a batch. Quotes in a key are escaped. */
 const OUTAGE = /"source":"degraded"|"status":50[34]/;
-
-/** By the wall clock, since the monotonic one may stand still while a process is frozen. */
-const lastUsedAt = new WeakMap<object, number>();
-
-function closeIdleConnections(agent: http.Agent, maxIdleMs = -Infinity): void {
-  for (const socket of Object.values(agent.freeSockets).flat()) {
-    if (!socket || Date.now() - (lastUsedAt.get(socket) ?? 0) <= maxIdleMs) continue;
-    // The event takes the socket out of the pool now, and not only once it has closed.
-    socket.destroy().emit("agentRemove");
-  }
-}
-
-function ignore(): void {}
 
 /** If a name has several addresses, one that is silent leaves half of the time for the others. */
 function connectOptions(order: AddressOrder, timeoutMs: number, isProbe = false) {
@@ -45,18 +25,16 @@ function connectOptions(order: AddressOrder, timeoutMs: number, isProbe = false)
 
 export function createTransport(tls: TlsOptions = {}): Transport {
   const addressOrder = new AddressOrder();
-  const plainAgent = new http.Agent(POOL);
-  // A resumed session would keep the identity of a certificate that has since been renewed.
-  const secureAgent = new https.Agent({ ...POOL, maxCachedSessions: 0 });
-  let parsed: TlsOptions[keyof TlsOptions][] | undefined;
-  const getSecureAgent = () => {
-    const current = [tls.ca, tls.cert, tls.key];
-    if (parsed?.every((pem, index) => pem === current[index])) return secureAgent;
-    // Without a shared context, Node parses the certificates again for every connection.
-    const [ca, cert, key] = current.map((pem) => pem && Buffer.from(pem));
-    secureAgent.options.secureContext = createSecureContext({ ca, cert, key });
-    parsed = current;
-    return secureAgent;
+  const pool = new Pool();
+  let parsed: { pems: TlsOptions[keyof TlsOptions][]; context: SecureContext } | undefined;
+  // Without a shared context, Node parses the certificates again for every connection.
+  const getSecureContext = () => {
+    const pems = [tls.ca, tls.cert, tls.key];
+    if (!parsed?.pems.every((pem, index) => pem === pems[index])) {
+      const [ca, cert, key] = pems.map((pem) => pem && Buffer.from(pem));
+      parsed = { pems, context: createSecureContext({ ca, cert, key }) };
+    }
+    return parsed.context;
   };
   return {
     send: (
@@ -67,68 +45,64 @@ export function createTransport(tls: TlsOptions = {}): Transport {
     ) =>
       new Promise((resolve, reject) => {
         const isSecure = url.protocol === "https:";
-        const agent = isSecure ? getSecureAgent() : plainAgent;
-        if (atMostOnce) closeIdleConnections(agent, MAX_TRUSTED_IDLE_MS);
-        // A response may be read only after a freeze, so its time proves nothing.
-        const sentAt = Date.now();
+        const host = url.hostname.replace(/^\[|\]$/g, "");
+        const port = Number(url.port || (isSecure ? 443 : 80));
+        const secureContext = isSecure ? getSecureContext() : undefined;
         const connectMs = connectsEarly ? timeoutMs / 2 : timeoutMs;
+        // These stay unset if a library that intercepts requests brings its own connection.
+        let pooled: Connection | undefined;
+        let connection: Connection | undefined;
+        const createConnection = () => {
+          pooled = pool.take(url, atMostOnce ? MAX_TRUSTED_IDLE_MS : undefined);
+          connection =
+            pooled ??
+            pool.connect(url, {
+              host,
+              port,
+              secureContext,
+              ...connectOptions(addressOrder, connectMs, isProbe),
+            });
+          return isProbe ? connection.socket.unref() : connection.socket;
+        };
         const request = (isSecure ? https : http).request({
-          agent,
-          host: url.hostname.replace(/^\[|\]$/g, ""),
-          port: url.port,
+          createConnection,
+          host,
+          port,
+          secureContext,
           method,
           path,
-          headers,
+          headers: { host: url.host, connection: "keep-alive", ...headers },
           signal,
-          ...connectOptions(addressOrder, connectMs, isProbe),
-        });
-        let wasSent = request.reusedSocket;
-        // A socket that has been reset no longer knows its address.
-        let dialed: string | undefined;
-        if (!wasSent) {
-          request.once("socket", (socket) => {
-            // If a node responds before it has read the whole request, the write can fail after
-            // Node has removed its own listener. An unhandled error would end the process.
-            if (!socket.listeners("error").includes(ignore)) socket.on("error", ignore);
-            if (!socket.connecting) wasSent = true;
-            socket.once("connect", () => {
-              dialed = socket.remoteAddress;
-            });
-            socket.once(isSecure ? "secureConnect" : "connect", () => {
-              wasSent = true;
-            });
-          });
-        }
-        const leaveNode = (closesIdle = request.reusedSocket) => {
-          addressOrder.leave(dialed ?? request.socket?.remoteAddress);
+        } as https.RequestOptions);
+        const wasSent = () => connection?.state !== "connecting";
+        const leaveNode = (closesIdle = pooled !== undefined) => {
+          addressOrder.leave(connection?.address);
           // The other connections may lead to the same node, and would each fail a call.
-          if (closesIdle) closeIdleConnections(agent);
+          if (closesIdle) pool.closeIdle();
         };
         const expire = () => {
           leaveNode();
-          reject(timeoutError(wasSent ? timeoutMs + waitMs : connectMs, wasSent));
+          reject(timeoutError(wasSent() ? timeoutMs + waitMs : connectMs, wasSent()));
           request.destroy();
         };
         // A waiter gets no more time to connect than any other request.
         const waitOrExpire = () => {
           const restMs = timeoutMs - connectMs + waitMs;
-          if (wasSent && restMs > 0) cancelTimeout = timeoutWithGrace(restMs, expire);
+          if (wasSent() && restMs > 0) cancelTimeout = timeoutWithGrace(restMs, expire);
           else expire();
         };
         let cancelTimeout = timeoutWithGrace(connectMs, waitOrExpire, { keepsAlive: !isProbe });
-        if (isProbe) request.once("socket", (socket) => socket.unref());
         const fail = (cause: NodeJS.ErrnoException) => {
           cancelTimeout();
           if (!signal?.aborted) leaveNode();
           reject(
             cause.code?.startsWith("HPE_")
               ? new ProtocolError(`${url.origin} does not speak HTTP`, { cause })
-              : connectionError(url, cause, wasSent),
+              : connectionError(url, cause, wasSent()),
           );
         };
         request.on("error", fail).on("response", (response) => {
-          lastUsedAt.set(response.socket, sentAt);
-          dialed ??= response.socket.remoteAddress;
+          if (connection) connection.keepAlive = response.headers["keep-alive"]?.toString();
           let text = "";
           response.setEncoding("utf8").on("error", fail);
           response.on("data", (chunk: string) => {
@@ -136,20 +110,16 @@ export function createTransport(tls: TlsOptions = {}): Transport {
           });
           response.on("end", () => {
             cancelTimeout();
-            const { connection, etag, "retry-after": retryAfter } = response.headers;
+            const { etag, "retry-after": retryAfter } = response.headers;
             // A healthy node also closes connections, when they are old.
-            if (connection === "close" && (response.statusCode === 503 || OUTAGE.test(text))) {
-              leaveNode(true);
-            }
+            const isClosing = response.headers.connection === "close";
+            if (isClosing && (response.statusCode === 503 || OUTAGE.test(text))) leaveNode(true);
             resolve({ status: response.statusCode ?? 0, etag, retryAfter, body: text });
           });
         });
         request.end(body);
       }),
     hasSeveralNodes: (url) => addressOrder.hasSeveral(url.hostname),
-    close() {
-      plainAgent.destroy();
-      secureAgent.destroy();
-    },
+    close: () => pool.close(),
   };
 }

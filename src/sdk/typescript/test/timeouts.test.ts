@@ -174,6 +174,33 @@ test("a pooled connection that is silent takes the others with it", async (t) =>
   await client.check("tokens", "k");
 });
 
+for (const [title, headers, whileIdle, expected] of [
+  ["is used again", "", undefined, 1],
+  ["is used again within a proxy's timeout", "Keep-Alive: timeout=60\r\n", undefined, 1],
+  ["is not used close to a proxy's timeout", "Keep-Alive: timeout=1\r\n", undefined, 2],
+  ["is dropped if it is closed", "", (socket: net.Socket) => socket.end(), 2],
+  ["is dropped if it is reset", "", (socket: net.Socket) => socket.resetAndDestroy(), 2],
+  ["is dropped if it has stray bytes", "", (socket: net.Socket) => socket.write("HTTP/1.1 "), 2],
+] as const) {
+  test(`an idle connection ${title}`, async (t) => {
+    const sockets: net.Socket[] = [];
+    const server = net.createServer((socket) => {
+      sockets.push(socket);
+      socket.on("data", () => socket.write(`HTTP/1.1 204 \r\n${headers}\r\n`));
+    });
+    const { url, sockets: open } = await listen(t, server);
+    const client = connect(t, [url], { timeoutMs: 60_000 });
+    await client.cancel("first");
+    if (whileIdle) {
+      whileIdle(sockets[0] as net.Socket);
+      await until(() => open.size === 0);
+    }
+    await sleep(10);
+    await client.cancel("second");
+    assert.equal(sockets.length, expected);
+  });
+}
+
 test("probes of names that cannot be resolved let the process exit", async () => {
   // The lookups overlap, and each keeps the process alive until it fails, as a real one does.
   const program = `
