@@ -84,11 +84,11 @@ def comparison():
     resp = (ReplicatedRedisPort, IncrexWithWait)
     return table([
         throughput("HTTP", "Throughput, 48 in flight", MANY_CLIENTS, http),
-        cpu("HTTP", "at 1,000 a second", STEADY_LOADS[1000], http),
+        cpu("HTTP", "1,000 a second, four workers", STEADY_LOADS[1000], http),
         latency("HTTP", ONE_AT_A_TIME, http),
         across_zones("Python SDK, threads"),
         cpu("Envoy's gRPC", "48 in flight", MANY_CLIENTS, grpc),
-        cpu("Envoy's gRPC", "at 1,000 a second", STEADY_LOADS[1000], grpc),
+        cpu("Envoy's gRPC", "1,000 a second, four workers", STEADY_LOADS[1000], grpc),
         throughput("Redis protocol", "Throughput, pipelined", PIPELINED, resp),
     ])  # fmt: skip
 
@@ -99,7 +99,7 @@ def with_tolerance() -> str:
     return table([
         throughput("HTTP", "Throughput, 48 in flight", TOLERANT_MANY_CLIENTS, http),
         throughput("HTTP", "The same, with skewed keys", TOLERANT_SKEWED, http),
-        cpu("HTTP", "at 1,000 a second", TOLERANT_STEADY, http),
+        cpu("HTTP", "1,000 a second, one worker", TOLERANT_STEADY, http),
         latency("HTTP", TOLERANT_ONE_AT_A_TIME, http),
         across_zones("Python SDK, threads, with a tolerance"),
         throughput("Envoy's gRPC", "Throughput, 48 in flight", TOLERANT_MANY_CLIENTS, grpc),

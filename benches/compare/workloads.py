@@ -193,7 +193,7 @@ TOLERANT_MANY_CLIENTS = with_tolerance(1000, "uniform", 48, *FOR_COMPARISON)
 TOLERANT_SKEWED = with_tolerance(1000, "skewed", 48)
 TOLERANT_STEADY = LoadWorkload(
     "tolerance-steady", "1000/min, uniform keys, 1,000 checks/s",
-    "server-cpu", Load(48, 480, rate=1000), TOLERANT, TOLERANT_PAIRS,
+    "server-cpu", Load(48, 480, rate=1000), [*TOLERANT, ReplicatedHttp], TOLERANT_PAIRS,
 )  # fmt: skip
 TOLERANCE_WORKLOADS = [
     TOLERANT_STEADY,
