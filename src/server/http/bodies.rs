@@ -223,6 +223,36 @@ pub(crate) struct SettleBody {
     pub(crate) costs: Vec<u64>,
 }
 
+/// The body of `POST /v1/settlements`. A settlement that fails does not affect the others.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "Settlements")]
+pub(crate) struct SettlementsBody<'a> {
+    #[serde(borrow)]
+    #[schemars(with = "Vec<SettlementBody<'a>>", length(min = 1, max = MAX_BATCH_SIZE))]
+    pub(crate) requests: Vec<&'a RawValue>,
+}
+
+/// One request of `POST /v1/settlements`.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "Settlement")]
+pub(crate) struct SettlementBody<'a> {
+    /// The reservation's token.
+    #[serde(borrow)]
+    pub(crate) reservation: Cow<'a, str>,
+    /// The real cost of each check, in order.
+    #[schemars(length(min = 1, max = MAX_ATOMIC_CHECKS))]
+    pub(crate) costs: Vec<u64>,
+}
+
+/// The response to `POST /v1/settlements`, in request order.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct SettlementResults {
+    /// A result is `null` if its reservation was settled.
+    pub(crate) results: Vec<Option<ProblemBody<()>>>,
+}
+
 /// The body of `POST /v1/charge`.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

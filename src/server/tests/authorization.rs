@@ -185,6 +185,7 @@ fn operations() -> Vec<(Right, Vec<Call>)> {
         (Client, vec![
             Quic(Body::Settle { target: key("k"), reservation: 1, actual: 1 }),
             Http("POST /v1/reservations/RESERVATION/settle", r#"{"costs": [1]}"#),
+            Http("POST /v1/settlements", r#"{"requests": [{"reservation": "RESERVATION", "costs": [1]}]}"#),
         ]),
         (Client, vec![
             Quic(Body::Cancel { target: key("k"), reservation: 1 }),
@@ -487,15 +488,20 @@ impl RealNode {
 
     async fn permits_http(&self, credential: Credential, start: &str, body: &str) -> bool {
         let mut start = start.to_owned();
-        if start.contains("RESERVATION") {
+        let mut body = body.to_owned();
+        if start.contains("RESERVATION") || body.contains("RESERVATION") {
             let admin = Credential::Full(TokenRole::Admin);
             let (_, reserved) = self.http(admin, "POST /v1/reservations", CHECKS).await;
             let reserved: Value = serde_json::from_str(&reserved).unwrap();
-            start = start.replace("RESERVATION", reserved["reservation"].as_str().unwrap());
+            let token = reserved["reservation"].as_str().unwrap();
+            start = start.replace("RESERVATION", token);
+            body = body.replace("RESERVATION", token);
         }
-        match self.http(credential, &start, body).await {
+        match self.http(credential, &start, &body).await {
             // A batch has a result for each of its requests.
-            (200, body) if start == "POST /v1/batch" => !body.contains("forbidden"),
+            (200, body) if start == "POST /v1/batch" || start == "POST /v1/settlements" => {
+                !body.contains("forbidden")
+            }
             (200..300, _) => true,
             (404, body) if body.contains("no-override") => true,
             // The node may not be ready yet.

@@ -391,7 +391,7 @@ fn authorized_request<'a, 'body>(
     })
 }
 
-fn check_count(name: &str, count: usize, max: usize) -> Result<(), ApiError> {
+pub(super) fn check_count(name: &str, count: usize, max: usize) -> Result<(), ApiError> {
     match count {
         0 => Err(bad_request(format!("`{name}` must not be empty"))),
         _ if count > max => Err(too_many(name, count, max)),

@@ -4,20 +4,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use ratelimit_core::api::{ReservationHandle, reserve_atomic};
+use ratelimit_core::protocol::client::MAX_BATCH_SIZE;
 use ratelimit_core::protocol::error::WireError;
 use serde_json::json;
 
-use super::checks::{ATOMIC_PARAMS, ValidChecks};
+use super::checks::{ATOMIC_PARAMS, ValidChecks, check_count};
 use super::waiter::{WaitParams, Waiter};
 use super::{ApiRequest, ApiResult, RestApi, validate_id};
 use crate::auth::Permission;
-use crate::http::bodies::{MAX_TTL_MS, OpenReservation, ReserveBody, SettleBody};
+use crate::http::bodies::{
+    MAX_TTL_MS, OpenReservation, ReserveBody, SettleBody, SettlementBody, SettlementResults,
+    SettlementsBody,
+};
 use crate::http::json::DecisionsBody;
 use crate::http::openapi::{ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
-use crate::http::request::{Param, bad_request, parse_json};
+use crate::http::request::{Param, bad_request, parse_json, require_json};
+use crate::http::response::json;
 use crate::http::routes::Routes;
 
 /// `POST /v1/reservations`.
@@ -65,10 +71,37 @@ async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
 
 /// `POST /v1/reservations/{token}/settle`.
 async fn settle(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> {
-    let dispatcher = &request.dispatcher;
     let timeout = request.timeout()?;
     let SettleBody { costs } = request.parse_body(body).await?;
-    let reservation = open_token(&request)?;
+    settle_one(&request, token_in_path(&request), &costs, timeout).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `POST /v1/settlements`.
+async fn settle_each(request: ApiRequest, body: Body) -> ApiResult {
+    let timeout = request.timeout()?;
+    require_json(&request.headers)?;
+    let max_bytes = request.api.limits.max_bulk_body_bytes;
+    let body = request.read(body, max_bytes).await?;
+    let SettlementsBody { requests } = parse_json(body.bytes())?;
+    check_count("requests", requests.len(), MAX_BATCH_SIZE)?;
+
+    let pending = requests.into_iter().map(async |text| {
+        let SettlementBody { reservation, costs } = parse_json(text.get().as_bytes())?;
+        settle_one(&request, &reservation, &costs, timeout).await
+    });
+    let errors = join_all(pending).await.into_iter().map(Result::err);
+    let results = errors.map(|error| Some(error?.into_body(()))).collect();
+    Ok(json(StatusCode::OK, &SettlementResults { results }))
+}
+
+async fn settle_one(
+    request: &ApiRequest,
+    token: &str,
+    costs: &[u64],
+    timeout: Duration,
+) -> Result<(), ApiError> {
+    let reservation = open_token(request, token)?;
     let expected = reservation.check_count();
     if costs.len() != expected {
         return Err(bad_request(format!(
@@ -76,8 +109,9 @@ async fn settle(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError>
             costs.len()
         )));
     }
-    reservation.settle(dispatcher, &costs, timeout).await?;
-    Ok(StatusCode::NO_CONTENT)
+    Ok(reservation
+        .settle(&request.dispatcher, costs, timeout)
+        .await?)
 }
 
 /// `POST /v1/reservations/{token}/renew`.
@@ -86,7 +120,8 @@ async fn renew(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> 
     let timeout = request.timeout()?;
     let advice = "a reservation keeps the `ttl_ms` with which it was made";
     request.reject_body(body, advice).await?;
-    open_token(&request)?.renew(dispatcher, timeout).await?;
+    let reservation = open_token(&request, token_in_path(&request))?;
+    reservation.renew(dispatcher, timeout).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -96,15 +131,19 @@ async fn cancel(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError>
     let timeout = request.timeout()?;
     let advice = "to refund only a part of a reservation, settle it";
     request.reject_body(body, advice).await?;
-    open_token(&request)?.cancel(dispatcher, timeout).await?;
+    let reservation = open_token(&request, token_in_path(&request))?;
+    reservation.cancel(dispatcher, timeout).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Verifies the token in the path, and that the caller may use all of its policies. A forged token
-/// gets the same error as one that is no longer open.
-fn open_token(request: &ApiRequest) -> Result<ReservationHandle, ApiError> {
+fn token_in_path(request: &ApiRequest) -> &str {
     let path = request.path_after("/v1/reservations/");
-    let token = path.split_once('/').map_or(path, |(token, _)| token);
+    path.split_once('/').map_or(path, |(token, _)| token)
+}
+
+/// Verifies a token, and that the caller may use all of its policies. A forged token gets the same
+/// error as one that is no longer open.
+fn open_token(request: &ApiRequest, token: &str) -> Result<ReservationHandle, ApiError> {
     let token_key = request.dispatcher.token_key();
     let reservation = token_key.open(token).ok_or(WireError::UnknownReservation)?;
     for target in reservation.targets() {
@@ -152,6 +191,21 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         .response(204, "The reservation was settled")
         .problems(&[Problem::BadRequest, Problem::UnknownReservation])
         .problems(OUTAGE);
+
+    routes
+        .add(Method::POST, "/v1/settlements", settle_each, api)
+        .id("settleEach")
+        .summary("Settle unrelated reservations in one round trip")
+        .optional_token()
+        .query(&[Param::TimeoutMs])
+        .json_body::<SettlementsBody<'_>>()
+        .json_response::<SettlementResults>(200, "One result per request, in order")
+        .problems(&[
+            Problem::Unauthorized,
+            Problem::BadRequest,
+            Problem::BatchTooLarge,
+            Problem::Overloaded,
+        ]);
 
     routes
         .add(Method::POST, "/v1/reservations/{token}/renew", renew, api)

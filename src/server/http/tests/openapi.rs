@@ -256,6 +256,8 @@ async fn statuses_and_problems_of_a_real_node_are_documented() {
     let batch = json!({"requests": [checks(0), checks(4), checks(5)]});
     post("/v1/batch", batch, 200).await;
     post("/v1/charge", checks(5), 200).await;
+    let settlements = json!({"requests": [{"reservation": token, "costs": []}]});
+    post("/v1/settlements", settlements, 200).await;
     for (method, path, body, status) in [
         ("POST", "/v1/reservations/{token}/renew", json!({}), 204),
         (

@@ -74,6 +74,41 @@ async fn reservation_is_settled_or_cancelled_once() {
 }
 
 #[tokio::test]
+async fn settlements_that_share_a_request_succeed_or_fail_by_themselves() {
+    let node = TestNode::start(POLICIES);
+    let mut tokens = Vec::new();
+    for _ in 0..3 {
+        let path = reserve(&node, &request(30)).await;
+        tokens.push(path.rsplit('/').next().unwrap().to_owned());
+    }
+    let body = json!({"requests": [
+        {"reservation": tokens[0], "costs": [1, 5]},
+        {"reservation": tokens[1], "costs": [1]},
+        {"reservation": tokens[1], "costs": [1, -1]},
+        {"reservation": tokens[1]},
+        {"reservation": "forged", "costs": [0, 0]},
+        {"reservation": tokens[2], "costs": [1, 7]},
+    ]});
+    let codes = async || {
+        let reply = node.post("/v1/settlements", &body).await;
+        assert_eq!(reply.status, 200);
+        let results = reply.json()["results"].as_array().unwrap().clone();
+        Value::from_iter(results.iter().map(|result| result["code"].clone()))
+    };
+
+    let (bad, unknown) = ("bad-request", "unknown-reservation");
+    assert_eq!(codes().await, json!([null, bad, bad, bad, unknown, null]));
+    assert_eq!(used(&node).await, [3, 42]);
+    let repeated = json!([unknown, bad, bad, bad, unknown, unknown]);
+    assert_eq!(codes().await, repeated);
+    assert_eq!(used(&node).await, [3, 42]);
+
+    let too_many = json!({"requests": vec![&body["requests"][4]; 1025]});
+    let reply = node.post("/v1/settlements", &too_many).await;
+    assert_eq!(reply.code(), "batch-too-large");
+}
+
+#[tokio::test]
 async fn cancelling_refunds_an_inline_limit_that_has_changed_since() {
     let node = TestNode::start(POLICIES);
     let check = |limit, cost| json!({"checks": [{"policy": "x", "key": "k", "limit": limit, "cost": cost}]});
