@@ -94,6 +94,8 @@ def kind_of(request):
             return "check"
         case ["v1", "charge"]:
             return "charge"
+        case ["v1", "settlements"]:
+            return "settle"
         case ["v1", "reservations"]:
             return "reserve"
         case ["v1", "reservations", _]:
@@ -106,6 +108,8 @@ def kind_of(request):
 
 def keys_of(request):
     """Returns the first key of each call in a request, or None for a call without keys."""
+    if request.url.path == "/v1/settlements":
+        return [None for _ in json.loads(request.body)["requests"]]
     if kind_of(request) not in ("check", "charge", "reserve"):
         return [None]
     if not request.body:
@@ -131,7 +135,7 @@ def problem_response(request, fault):
     if fault.get("lasting"):
         problem["lasting"] = True
 
-    if request.url.path == "/v1/batch":
+    if request.url.path in ("/v1/batch", "/v1/settlements"):
         results = [problem for _ in keys_of(request)]
         return Message.response(200, json.dumps({"results": results}))
 

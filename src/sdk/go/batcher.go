@@ -2,8 +2,6 @@ package ratelimit
 
 import (
 	"context"
-	"encoding/json"
-	"net/http"
 	"runtime"
 	"slices"
 	"sync"
@@ -26,8 +24,8 @@ const (
 //
 // It makes single attempts at one endpoint; each caller retries by itself.
 type batcher struct {
-	send  func(r request, deadline time.Time) (*response, *Error)
-	slack time.Duration // how much of its time a call may lose by waiting, or by sharing a deadline
+	exchange func(calls []*call) *Error // sends calls in one request; fails them all, or sets their results
+	slack    time.Duration              // how much of its time a call may lose by waiting, or by sharing a deadline
 
 	mu               sync.Mutex
 	callsInFlight    int
@@ -38,7 +36,8 @@ type batcher struct {
 
 type call struct {
 	ctx      context.Context
-	body     []byte
+	alone    *request // what is sent if there are no other calls
+	body     []byte   // what stands for the call in a batch
 	checks   int
 	deadline time.Time
 
@@ -50,9 +49,9 @@ type call struct {
 	failure *Error
 }
 
-// submit sends an encoded request of so many checks, unless ctx ends while it is queued.
-func (b *batcher) submit(ctx context.Context, body []byte, checks int, deadline time.Time) (reply, *Error) {
-	c := &call{ctx: ctx, body: body, checks: checks, deadline: deadline, done: make(chan struct{})}
+// submit sends c, unless its context ends while it is queued.
+func (b *batcher) submit(c *call) (reply, *Error) {
+	c.done = make(chan struct{})
 	switch b.admit(c) {
 	case sendAlone:
 		b.complete([]*call{c})
@@ -174,38 +173,11 @@ func (b *batcher) firstBatch(calls []*call) []*call {
 }
 
 func (b *batcher) complete(calls []*call) {
-	resp, answers, failure := b.exchange(calls)
-	for i, c := range calls {
+	failure := b.exchange(calls)
+	for _, c := range calls {
 		if failure != nil {
 			c.failure = failure
-		} else {
-			c.result, c.failure = answers[i].result(resp, c.checks)
 		}
 		close(c.done)
 	}
-}
-
-// exchange returns one answer for each call.
-func (b *batcher) exchange(calls []*call) (*response, []answer, *Error) {
-	var decoded struct {
-		Results []answer `json:"results"`
-	}
-	r := request{method: http.MethodPost, path: "/v1/check", body: calls[0].body}
-	var target any = &decoded
-	if len(calls) == 1 {
-		decoded.Results = make([]answer, 1)
-		target = &decoded.Results[0]
-	} else {
-		r.path = "/v1/batch"
-		r.body = []byte(`{"requests":[`)
-		for _, c := range calls {
-			r.body = append(append(r.body, c.body...), ',')
-		}
-		r.body = append(r.body[:len(r.body)-1], "]}"...)
-	}
-	resp, failure := b.send(r, calls[0].deadline)
-	if failure == nil && (json.Unmarshal(resp.body, target) != nil || len(decoded.Results) != len(calls)) {
-		failure = resp.garbage()
-	}
-	return resp, decoded.Results, failure
 }

@@ -146,10 +146,12 @@ func (r *runner) runAll(steps []json.RawMessage) error {
 
 func (r *runner) run(s step, raw json.RawMessage) (result object, err error) {
 	if token, isDetached := r.tokens[s.Reservation]; isDetached {
-		if s.Op == "settle" {
-			return nil, r.client.Settle(r.t.Context(), token, s.Costs...)
-		}
-		return nil, r.client.Cancel(r.t.Context(), token)
+		return r.callOrStart(s, func(ctx context.Context, client *ratelimit.Client) (object, error) {
+			if s.Op == "settle" {
+				return nil, client.Settle(ctx, token, s.Costs...)
+			}
+			return nil, client.Cancel(ctx, token)
+		})
 	}
 	switch s.Op {
 	case "detach":
@@ -188,20 +190,23 @@ func (r *runner) run(s step, raw json.RawMessage) (result object, err error) {
 	case "usage":
 		return s.call(r.t.Context(), r.direct, nil)
 	default:
-		if s.Start == "" {
-			return s.call(r.t.Context(), r.client, r.reservations)
-		}
-		r.start(s)
+		return r.callOrStart(s, func(ctx context.Context, client *ratelimit.Client) (object, error) {
+			return s.call(ctx, client, r.reservations)
+		})
 	}
 	return nil, err
 }
 
-func (r *runner) start(s step) {
-	ctx, cancel := context.WithCancel(r.t.Context())
+func (r *runner) callOrStart(s step, call func(context.Context, *ratelimit.Client) (object, error)) (object, error) {
 	client := r.client
-	join := sync.OnceValues(func() (object, error) { return s.call(ctx, client, r.reservations) })
+	if s.Start == "" {
+		return call(r.t.Context(), client)
+	}
+	ctx, cancel := context.WithCancel(r.t.Context())
+	join := sync.OnceValues(func() (object, error) { return call(ctx, client) })
 	go join()
 	r.started[s.Start] = startedCall{op: s.Op, cancel: cancel, join: join}
+	return nil, nil
 }
 
 // request passes a request through the middleware.

@@ -31,7 +31,9 @@ type endpoint struct {
 	token    string
 	lifetime context.Context // the client's
 	breaker  breaker
-	batcher  batcher
+
+	checks      batcher
+	settlements batcher // apart from the checks, which may be shed
 
 	calls     *pool
 	fresh     *pool // serves calls that cannot be resent
@@ -58,7 +60,8 @@ func newEndpoint(lifetime context.Context, url string, dialer *dialer, cfg confi
 		return failure
 	}
 	e.breaker = breaker{lifetime: lifetime, probe: probe}
-	e.batcher = batcher{send: e.send, slack: cfg.timeout / 20}
+	e.checks = batcher{exchange: e.exchangeChecks, slack: cfg.timeout / 20}
+	e.settlements = batcher{exchange: e.exchangeSettlements, slack: cfg.timeout / 20}
 	return e
 }
 
@@ -66,8 +69,9 @@ type request struct {
 	method, path, query string
 	header              http.Header
 	body                []byte
-	noContent           bool // success is 204
-	isUrgent            bool // a renewal, a close or a charge
+	settlement          []byte // what stands for the request in a batch of settlements, if it is one
+	noContent           bool   // success is 204
+	isUrgent            bool   // a renewal, a close or a charge
 	isProbe             bool
 	connectsEarly       bool   // connecting may take only half of the time, so that another endpoint can be tried
 	onConnection        func() // is called once the attempt has a connection, unless it is nil

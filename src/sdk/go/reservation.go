@@ -238,8 +238,14 @@ func randomID() string { return fmt.Sprintf("%016x%016x", rand.Uint64(), rand.Ui
 func reservationPath(token string) string { return "/v1/reservations/" + url.PathEscape(token) }
 
 func settleRequest(token string, costs []uint64) request {
-	body, _ := json.Marshal(map[string][]uint64{"costs": costs}) // integers always encode
-	return request{method: http.MethodPost, path: reservationPath(token) + "/settle", body: body, noContent: true}
+	type wireSettlement struct {
+		Reservation string   `json:"reservation,omitempty"`
+		Costs       []uint64 `json:"costs"`
+	}
+	r := request{method: http.MethodPost, path: reservationPath(token) + "/settle", noContent: true}
+	r.body, _ = json.Marshal(wireSettlement{Costs: costs}) // strings and integers always encode
+	r.settlement, _ = json.Marshal(wireSettlement{token, costs})
+	return r
 }
 
 func cancelRequest(token string) request {

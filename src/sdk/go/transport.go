@@ -3,6 +3,7 @@ package ratelimit
 import (
 	"cmp"
 	"context"
+	"net/http"
 	"time"
 )
 
@@ -78,9 +79,12 @@ func (t *transport) send(ctx context.Context, r request) (*response, error) {
 	r.connectsEarly = r.atMostOnce && t.hasAlternative()
 	var resp *response
 	failure := t.retry(ctx, r.callOptions, func(e *endpoint, deadline time.Time) (failure *Error) {
-		if r.isWaiter() {
+		switch {
+		case r.isWaiter():
 			resp, failure = e.sendWaiter(ctx, r, deadline)
-		} else {
+		case r.settlement != nil:
+			_, failure = e.settlements.submit(&call{ctx: ctx, alone: &r, body: r.settlement, checks: 1, deadline: deadline})
+		default:
 			resp, failure = e.send(r, deadline)
 		}
 		return failure
@@ -96,8 +100,9 @@ func (t *transport) send(ctx context.Context, r request) (*response, error) {
 // that body encodes.
 func (t *transport) check(ctx context.Context, body []byte, checks int) reply {
 	var answer reply
+	alone := &request{method: http.MethodPost, path: "/v1/check", body: body}
 	failure := t.retry(ctx, callOptions{}, func(e *endpoint, deadline time.Time) (failure *Error) {
-		answer, failure = e.batcher.submit(ctx, body, checks, deadline)
+		answer, failure = e.checks.submit(&call{ctx: ctx, alone: alone, body: body, checks: checks, deadline: deadline})
 		return failure
 	})
 	if failure != nil {

@@ -1,14 +1,7 @@
 import { atEndOfTurn, IS_REQUEST_SCOPED } from "#runtime";
 import { Attempts } from "./attempts.js";
 import type { Endpoints } from "./endpoints.js";
-import { LastingOutageError, UnavailableError } from "./errors.js";
-import {
-  type CheckResult,
-  decodeBody,
-  decodeCheckResult,
-  decodeProblem,
-  objects,
-} from "./protocol.js";
+import { LastingOutageError, RateLimiterError, UnavailableError } from "./errors.js";
 import type { HttpRequest, HttpResponse } from "./transport.js";
 
 const MAX_BATCH_CHECKS = 1024;
@@ -28,22 +21,36 @@ const QUEUE_TIME_PER_REQUEST_MS = 0.25;
 /** Failed calls are retried together if their retry times differ by less than about this. */
 const RETRY_TIME_STEP_MS = 100;
 
-interface Call {
-  /** The JSON body of `POST /v1/check`. */
+/** A call that may share a request with others of its kind. */
+export interface Entry {
+  /** The JSON that stands for the call in a batch. */
   readonly body: string;
   readonly checkCount: number;
+  /** What is sent if there are no other calls. */
+  readonly alone: HttpRequest;
+}
+
+/** A kind of call whose results have the type `T`. */
+export interface BatchKind<T> {
+  readonly path: string;
+  readonly isUrgent: boolean;
+  /** Returns one result for each of the entries that were sent, or throws if all have failed. */
+  decode(response: HttpResponse, sent: Entry[], attempts: Attempts): (T | RateLimiterError)[];
+}
+
+interface Call<T> extends Entry {
   readonly signal: AbortSignal | undefined;
-  /** The queue or batch that holds the call until it is settled. */
-  batch: Set<Call>;
+  /** The queue or batch that holds the call until it is complete. */
+  batch: Set<Call<T>>;
   /** Aborts the request of the call's batch. */
   controller?: AbortController;
-  resolve(decision: CheckResult): void;
+  resolve(result: T): void;
   reject(error: unknown): void;
 }
 
 /** Calls of a batch that failed in the same way. */
-interface FailedCalls {
-  batch: Set<Call>;
+interface FailedCalls<T> {
+  batch: Set<Call<T>>;
   error: UnavailableError;
 }
 
@@ -53,24 +60,26 @@ interface FailedCalls {
  * time in the queue is up, so no backlog can form. Where calls must not wait for each other, each is
  * sent alone.
  */
-export class Batcher {
+export class Batcher<T> {
+  readonly #kind: BatchKind<T>;
   readonly #endpoints: Endpoints;
   readonly #timeoutMs: number;
   /** The longest that a call waits for room. */
   readonly #maxQueueMs: number;
-  readonly #queue = new Set<Call>();
+  readonly #queue = new Set<Call<T>>();
   #queueTimer: ReturnType<typeof setTimeout> | undefined;
   #isFlushDue = false;
   #callsInFlight = 0;
   #requestsInFlight = 0;
 
-  constructor(endpoints: Endpoints, timeoutMs: number) {
+  constructor(kind: BatchKind<T>, endpoints: Endpoints, timeoutMs: number) {
+    this.#kind = kind;
     this.#endpoints = endpoints;
     this.#timeoutMs = timeoutMs;
     this.#maxQueueMs = timeoutMs / 20;
   }
 
-  submit(body: string, checkCount: number, signal?: AbortSignal): Promise<CheckResult> {
+  submit({ body, checkCount, alone }: Entry, signal?: AbortSignal): Promise<T> {
     return new Promise((resolve, reject) => {
       const leave = () => {
         call.batch.delete(call);
@@ -80,14 +89,15 @@ export class Batcher {
         call.reject(signal?.reason);
         if (call.batch.size === 0) call.controller?.abort();
       };
-      const call: Call = {
+      const call: Call<T> = {
         body,
         checkCount,
+        alone,
         signal,
         batch: this.#queue,
-        resolve(decision) {
+        resolve(result) {
           leave();
-          resolve(decision);
+          resolve(result);
         },
         reject(error) {
           leave();
@@ -127,8 +137,8 @@ export class Batcher {
   }
 
   /** Takes at least one call, so that one with too many checks is sent alone and fails alone. */
-  #takeBatch(): Set<Call> {
-    const batch = new Set<Call>();
+  #takeBatch(): Set<Call<T>> {
+    const batch = new Set<Call<T>>();
     let checks = 0;
     let length = 0;
     for (const call of this.#queue) {
@@ -143,7 +153,7 @@ export class Batcher {
     return batch;
   }
 
-  async #start(batch: Set<Call>): Promise<void> {
+  async #start(batch: Set<Call<T>>): Promise<void> {
     // The timeout starts only now. Otherwise an event loop that was blocked before the end of the turn
     // would look like an outage, and could grant calls that no node has seen.
     const attempts = new Attempts(performance.now() + this.#timeoutMs);
@@ -161,7 +171,8 @@ export class Batcher {
     if (this.#queue.size > 0 && this.#callsInFlight < MAX_CALLS_IN_FLIGHT) this.#flushAtEndOfTurn();
   }
 
-  async #send(batch: Set<Call>, attempts: Attempts, onResponse?: () => void): Promise<void> {
+  async #send(batch: Set<Call<T>>, attempts: Attempts, onResponse?: () => void): Promise<void> {
+    const kind = this.#kind;
     let sent = [...batch];
 
     // The request is aborted once all of its calls are, so each of them must have a signal.
@@ -169,20 +180,21 @@ export class Batcher {
     for (const call of sent) call.controller = controller;
     const operation = {
       request() {
-        // Settled calls have left the batch, so a retry sends only the others.
+        // Completed calls have left the batch, so a retry sends only the others.
         sent = [...batch];
-        return encodeCalls(sent);
+        return encodeCalls(sent, kind.path);
       },
       decode: (response: HttpResponse, url: URL) => {
         onResponse?.();
         // One key's failure must not decide whether, or when, another key is retried.
-        for (const failed of settleCalls(sent, response)) {
+        for (const failed of completeCalls(sent, kind.decode(response, sent, attempts))) {
           for (const call of failed.batch) call.batch = failed.batch;
           const fork = attempts.fork();
           fork.record(url, failed.error);
           void this.#send(failed.batch, fork);
         }
       },
+      isUrgent: kind.isUrgent,
       signal: controller?.signal,
     };
 
@@ -194,32 +206,31 @@ export class Batcher {
   }
 }
 
-function encodeCalls(calls: Call[]): HttpRequest {
-  const bodies = calls.map((call) => call.body).join();
-  return calls.length === 1
-    ? { method: "POST", path: "/v1/check", body: bodies }
-    : { method: "POST", path: "/v1/batch", body: `{"requests":[${bodies}]}` };
+function encodeCalls(calls: Entry[], path: string): HttpRequest {
+  if (calls.length === 1) return (calls[0] as Entry).alone;
+  return { method: "POST", path, body: `{"requests":[${calls.map((call) => call.body).join()}]}` };
 }
 
-/** Settles the calls that have an outcome, and returns the others. */
-function settleCalls(calls: Call[], response: HttpResponse): Iterable<FailedCalls> {
-  const body = decodeBody(response, 200);
-  const results = calls.length === 1 ? [body] : objects(body, "results", calls.length);
-  const groups = new Map<string, FailedCalls>();
+/** Completes the calls that have an outcome, and returns the others. */
+function completeCalls<T>(
+  calls: Call<T>[],
+  results: (T | RateLimiterError)[],
+): Iterable<FailedCalls<T>> {
+  const groups = new Map<string, FailedCalls<T>>();
   for (const [index, result] of results.entries()) {
-    const call = calls[index] as Call;
-    if ("decisions" in result || !("code" in result)) {
-      call.resolve(decodeCheckResult(result, call.checkCount));
+    const call = calls[index] as Call<T>;
+    if (!(result instanceof RateLimiterError)) {
+      call.resolve(result);
       continue;
     }
-    const error = decodeProblem(result);
+    const error = result;
     if (!(error instanceof UnavailableError)) {
       call.reject(error);
     } else if (call.batch.has(call)) {
       const retryStep = Math.ceil(error.retryAfterMs / RETRY_TIME_STEP_MS);
       const isLasting = error instanceof LastingOutageError;
       const kind = `${error.code} ${error.mayHaveCounted} ${retryStep} ${isLasting}`;
-      const group = groups.get(kind) ?? { batch: new Set<Call>(), error };
+      const group = groups.get(kind) ?? { batch: new Set<Call<T>>(), error };
       if (error.retryAfterMs > group.error.retryAfterMs) group.error = error;
       group.batch.add(call);
       groups.set(kind, group);

@@ -6,6 +6,7 @@ import {
   validatePatch,
 } from "./arguments.js";
 import { Attempts, MAX_WAIT_MS } from "./attempts.js";
+import { CHECKS } from "./batch-kinds.js";
 import { Batcher } from "./batcher.js";
 import { DenialCache } from "./denial-cache.js";
 import { Endpoints, type Operation } from "./endpoints.js";
@@ -110,7 +111,7 @@ export interface PolicyFile {
  */
 export class Client implements AsyncDisposable {
   readonly #endpoints: Endpoints;
-  readonly #batcher: Batcher;
+  readonly #batcher: Batcher<CheckResult>;
   readonly #denials: DenialCache;
   readonly #reserver: Reserver;
   readonly #reporter: Reporter;
@@ -128,7 +129,7 @@ export class Client implements AsyncDisposable {
   constructor(options: ClientOptions = {}) {
     const settings = resolveOptions(options);
     this.#endpoints = new Endpoints(settings);
-    this.#batcher = new Batcher(this.#endpoints, settings.timeoutMs);
+    this.#batcher = new Batcher(CHECKS, this.#endpoints, settings.timeoutMs);
     this.#denials = new DenialCache(options.denialCacheSize ?? 0);
     this.#reporter = new Reporter(options.logger ?? console, options.onOutcome);
     this.#reserver = new Reserver(
@@ -651,7 +652,8 @@ export class Client implements AsyncDisposable {
     const cached = this.#denials.get(normalized, now);
     if (cached) return cached;
     this.#endpoints.requireReachable();
-    const result = await this.#batcher.submit(body, checks.length, signal);
+    const alone: HttpRequest = { method: "POST", path: "/v1/check", body };
+    const result = await this.#batcher.submit({ body, checkCount: checks.length, alone }, signal);
     this.#denials.add(normalized, result, now);
     return result;
   }

@@ -65,8 +65,21 @@ export function field<T extends keyof Primitives>(
 }
 
 export function objects(body: Json, name: string, length?: number): Json[] {
+  return listOf(isObject, body, name, length);
+}
+
+export function objectsOrNulls(body: Json, name: string, length: number): (Json | null)[] {
+  return listOf((item) => item === null || isObject(item), body, name, length);
+}
+
+function listOf<T>(
+  isItem: (item: unknown) => item is T,
+  body: Json,
+  name: string,
+  length?: number,
+): T[] {
   const list = body[name];
-  if (!Array.isArray(list) || !list.every(isObject) || list.length !== (length ?? list.length)) {
+  if (!Array.isArray(list) || !list.every(isItem) || list.length !== (length ?? list.length)) {
     throw new ProtocolError(`the response has a missing or malformed list "${name}"`);
   }
   return list;

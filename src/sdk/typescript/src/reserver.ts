@@ -1,5 +1,7 @@
 import { IS_REQUEST_SCOPED, waitUntil } from "#runtime";
 import { Attempts, type Wait } from "./attempts.js";
+import { expectReleased, SETTLEMENTS } from "./batch-kinds.js";
+import { Batcher } from "./batcher.js";
 import type { DenialCache } from "./denial-cache.js";
 import type { Endpoints } from "./endpoints.js";
 import { closedError, UnavailableError, UnknownReservationError } from "./errors.js";
@@ -44,6 +46,7 @@ export class Reserver {
   readonly #denials: DenialCache;
   readonly #reporter: Reporter;
   readonly #timeoutMs: number;
+  readonly #settlements: Batcher<void>;
   readonly #tasks = new Set<Promise<unknown>>();
   #isClosed = false;
 
@@ -52,6 +55,7 @@ export class Reserver {
     this.#denials = denials;
     this.#reporter = reporter;
     this.#timeoutMs = timeoutMs;
+    this.#settlements = new Batcher(SETTLEMENTS, endpoints, timeoutMs);
   }
 
   async reserve(checks: readonly Check[], options: ReserveOptions, wait?: Wait) {
@@ -125,12 +129,15 @@ export class Reserver {
   ): Promise<void> {
     if (token === "") return;
     const path = `${pathOf(token)}/settle`;
-    await this.track(this.#finish(checks, { method: "POST", path, body: encodeBody({ costs }) }));
+    const alone: HttpRequest = { method: "POST", path, body: encodeBody({ costs }) };
+    const entry = { body: JSON.stringify({ reservation: token, costs }), checkCount: 1, alone };
+    await this.track(this.#finish(checks, alone, () => this.#settlements.submit(entry)));
   }
 
   async cancel(token: string, checks: readonly Check[] = []): Promise<void> {
     if (token === "") return;
-    await this.track(this.#finish(checks, { method: "DELETE", path: pathOf(token) }));
+    const request: HttpRequest = { method: "DELETE", path: pathOf(token) };
+    await this.track(this.#finish(checks, request, () => this.#release(request, this.#timeoutMs)));
   }
 
   /** Lets `task` finish before the client closes, or before the runtime ends the request. */
@@ -224,7 +231,7 @@ export class Reserver {
       return this.#open({ ...request, wait }, CLEAN_UP_TIMEOUT_MS);
     });
     const path = reserved?.permit && pathOf(reserved.permit.token);
-    if (path) await this.#release(checks, { method: "DELETE", path }, CLEAN_UP_TIMEOUT_MS);
+    if (path) await this.#cleanUp(checks, { method: "DELETE", path });
   }
 
   #renew(token: string, signal?: AbortSignal): Promise<void> {
@@ -236,35 +243,39 @@ export class Reserver {
     );
   }
 
-  /** Settles or cancels for a caller, who does not wait for a limiter that is known to be down. */
-  async #finish(checks: readonly Check[], request: HttpRequest): Promise<void> {
+  /**
+   * Settles or cancels for a caller, by `release`. If the limiter is down, the caller does not wait,
+   * and `request` is sent in the background.
+   */
+  async #finish(
+    checks: readonly Check[],
+    request: HttpRequest,
+    release: () => Promise<void>,
+  ): Promise<void> {
     if (!this.#endpoints.isReachable()) {
-      this.#inBackground(this.#release(checks, request, CLEAN_UP_TIMEOUT_MS));
+      this.#inBackground(this.#cleanUp(checks, request));
       return;
     }
     try {
-      await this.#release(checks, request, this.#timeoutMs);
+      await release();
     } catch (error) {
-      if (error instanceof UnavailableError) {
-        this.#inBackground(this.#release(checks, request, CLEAN_UP_TIMEOUT_MS));
-      }
+      if (error instanceof UnavailableError) this.#inBackground(this.#cleanUp(checks, request));
       throw error;
-    }
-  }
-
-  async #release(checks: readonly Check[], request: HttpRequest, timeoutMs: number): Promise<void> {
-    const attempts = new Attempts(performance.now() + timeoutMs);
-    try {
-      await this.#endpoints.run(
-        { request: () => request, decode: expectNoContent, isUrgent: true },
-        attempts,
-      );
-    } catch (error) {
-      const wasDoneEarlier = attempts.mayHaveCounted && error instanceof UnknownReservationError;
-      if (!wasDoneEarlier) throw error;
     } finally {
       this.#denials.invalidate(checks);
     }
+  }
+
+  #cleanUp(checks: readonly Check[], request: HttpRequest): Promise<void> {
+    return this.#release(request, CLEAN_UP_TIMEOUT_MS).finally(() =>
+      this.#denials.invalidate(checks),
+    );
+  }
+
+  #release(request: HttpRequest, timeoutMs: number): Promise<void> {
+    const attempts = new Attempts(performance.now() + timeoutMs);
+    const decode = (response: HttpResponse) => expectReleased(response, attempts);
+    return this.#endpoints.run({ request: () => request, decode, isUrgent: true }, attempts);
   }
 
   /** Tracks clean-up that no caller waits for, and logs it if the reservation may still be open. */

@@ -1,9 +1,9 @@
-"""Decides which concurrent checks share a request, without I/O."""
+"""Decides which concurrent checks or settlements share a request, without I/O."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
 from time import monotonic
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from ._http import JSON, Endpoint, Request, Response
 
@@ -83,12 +83,12 @@ class Batcher(Generic[M]):
         latest = leader.deadline + (leader.deadline - monotonic())
 
         checks = leader.request.batch_size
-        size = len(leader.request.body)
+        size = len(_batch_entry(leader))
         followers = []
         for attempt in self.queue:
-            if attempt.endpoint is leader.endpoint and earliest <= attempt.deadline <= latest:
+            if _share_target(attempt, leader) and earliest <= attempt.deadline <= latest:
                 checks += attempt.request.batch_size
-                size += len(attempt.request.body) + 1
+                size += len(_batch_entry(attempt)) + 1
                 if checks > MAX_BATCH_CHECKS or size > MAX_BATCH_BYTES:
                     break
                 followers.append(attempt)
@@ -113,12 +113,23 @@ def _slack(attempt: Attempt) -> float:
     return max(0, attempt.deadline - monotonic()) / 20
 
 
+def _share_target(first: Attempt, second: Attempt) -> bool:
+    is_same_kind = bool(first.request.settlement) == bool(second.request.settlement)
+    return is_same_kind and first.endpoint is second.endpoint
+
+
+def _batch_entry(attempt: Attempt) -> bytes:
+    return attempt.request.settlement or attempt.request.body
+
+
 def merge(attempts: list[Attempt]) -> Attempt:
     leader = attempts[0]
     if len(attempts) == 1:
         return leader
-    body = b'{"requests":[%b]}' % b",".join(attempt.request.body for attempt in attempts)
-    return Attempt(leader.endpoint, Request("POST", "/v1/batch", body, JSON), leader.deadline)
+    body = b'{"requests":[%b]}' % b",".join(map(_batch_entry, attempts))
+    path = "/v1/settlements" if leader.request.settlement else "/v1/batch"
+    request = Request("POST", path, body, JSON, urgent=leader.request.urgent)
+    return Attempt(leader.endpoint, request, leader.deadline)
 
 
 def split(attempts: list[Attempt], response: Response) -> list[Response]:
@@ -128,6 +139,11 @@ def split(attempts: list[Attempt], response: Response) -> list[Response]:
         return [response] * len(attempts)
     try:
         results = zip(attempts, response.json["results"], strict=True)
-        return [Response(int(result.get("status", 200)), result) for _, result in results]
+        return [Response(_status_of(result), result) for _, result in results]
     except (AttributeError, KeyError, TypeError, ValueError):
         raise attempts[0].endpoint.protocol_error("expected one result per request") from None
+
+
+def _status_of(result: Any) -> int:
+    """A settlement that has succeeded has no content, and a decision has no status."""
+    return 204 if result is None else int(result.get("status", 200))

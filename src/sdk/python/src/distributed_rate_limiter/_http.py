@@ -79,6 +79,8 @@ class Request:
     """
     batch_size: int = 0
     """The number of checks, if the request may be coalesced into a batch."""
+    settlement: bytes = b""
+    """What stands for the request in a batch of settlements, if it is one."""
     wait_until: float | None = None
     """When its wait ends, if the request is a waiter."""
     waiting_since: float | None = None

@@ -222,8 +222,10 @@ class ReservationState:
         self._attempted_at = self._opened_at
 
     def _settlement(self, costs: Sequence[int]) -> Request:
+        path = f"{_path(self._token)}/settle"
         body = encode_body({"costs": costs})
-        return Request("POST", f"{_path(self._token)}/settle", body, JSON, urgent=True)
+        in_batch = encode_body({"reservation": self._token, "costs": costs})
+        return Request("POST", path, body, JSON, urgent=True, batch_size=1, settlement=in_batch)
 
     def _ask(self) -> Operation[AtomicDecision]:
         fields: dict[str, object] = {"checks": encode_checks(self._checks), "id": self._id}
