@@ -228,6 +228,7 @@ pub(crate) struct SettleBody {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Settlements")]
 pub(crate) struct SettlementsBody<'a> {
+    /// At most 1,024 costs in total.
     #[serde(borrow)]
     #[schemars(with = "Vec<SettlementBody<'a>>", length(min = 1, max = MAX_BATCH_SIZE))]
     pub(crate) requests: Vec<&'a RawValue>,

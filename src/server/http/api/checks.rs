@@ -399,7 +399,7 @@ pub(super) fn check_count(name: &str, count: usize, max: usize) -> Result<(), Ap
     }
 }
 
-fn too_many(name: &str, count: usize, max: usize) -> ApiError {
+pub(super) fn too_many(name: &str, count: usize, max: usize) -> ApiError {
     Problem::BatchTooLarge.with_detail(format!("{count} {name} exceed the maximum of {max}"))
 }
 

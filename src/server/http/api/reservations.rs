@@ -10,8 +10,9 @@ use ratelimit_core::api::{ReservationHandle, reserve_atomic};
 use ratelimit_core::protocol::client::MAX_BATCH_SIZE;
 use ratelimit_core::protocol::error::WireError;
 use serde_json::json;
+use serde_json::value::RawValue;
 
-use super::checks::{ATOMIC_PARAMS, ValidChecks, check_count};
+use super::checks::{ATOMIC_PARAMS, ValidChecks, check_count, too_many};
 use super::waiter::{WaitParams, Waiter};
 use super::{ApiRequest, ApiResult, RestApi, validate_id};
 use crate::auth::Permission;
@@ -86,8 +87,15 @@ async fn settle_each(request: ApiRequest, body: Body) -> ApiResult {
     let SettlementsBody { requests } = parse_json(body.bytes())?;
     check_count("requests", requests.len(), MAX_BATCH_SIZE)?;
 
-    let pending = requests.into_iter().map(async |text| {
-        let SettlementBody { reservation, costs } = parse_json(text.get().as_bytes())?;
+    let parse = |text| parse_json::<SettlementBody<'_>>(RawValue::get(text).as_bytes());
+    let settlements: Vec<_> = requests.into_iter().map(parse).collect();
+    let costs = settlements.iter().flatten().map(|it| it.costs.len()).sum();
+    if costs > MAX_BATCH_SIZE {
+        return Err(too_many("costs", costs, MAX_BATCH_SIZE));
+    }
+
+    let pending = settlements.into_iter().map(async |settlement| {
+        let SettlementBody { reservation, costs } = settlement?;
         settle_one(&request, &reservation, &costs, timeout).await
     });
     let errors = join_all(pending).await.into_iter().map(Result::err);

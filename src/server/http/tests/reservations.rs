@@ -103,7 +103,7 @@ async fn settlements_that_share_a_request_succeed_or_fail_by_themselves() {
     assert_eq!(codes().await, repeated);
     assert_eq!(used(&node).await, [3, 42]);
 
-    let too_many = json!({"requests": vec![&body["requests"][4]; 1025]});
+    let too_many = json!({"requests": vec![&body["requests"][4]; 513]});
     let reply = node.post("/v1/settlements", &too_many).await;
     assert_eq!(reply.code(), "batch-too-large");
 }
