@@ -301,7 +301,10 @@ class Proxy:
             return problem_response(request, {"code": "not-ready"})
 
         match self._choose_fault(endpoint, kind, keys[0]):
-            case "none" | "stale":
+            case "old" if request.url.path == "/v1/settlements":
+                request.start_line = request.start_line.replace("settlements", "unknown")
+                return await send(node, request)
+            case "none" | "stale" | "old":
                 return await send(node, request)
             case "refuse":
                 return None

@@ -5,6 +5,12 @@ import (
 	"net/http"
 )
 
+// A settlement is an entry of POST /v1/settlements.
+type settlement struct {
+	body   []byte
+	checks int
+}
+
 // exchangeChecks is the exchange of an endpoint's [batcher] for checks.
 func (e *endpoint) exchangeChecks(calls []*call) *Error {
 	resp, failure := e.send(merge(calls, "/v1/batch"), calls[0].deadline)

@@ -69,9 +69,9 @@ type request struct {
 	method, path, query string
 	header              http.Header
 	body                []byte
-	settlement          []byte // what stands for the request in a batch of settlements, if it is one
-	noContent           bool   // success is 204
-	isUrgent            bool   // a renewal, a close or a charge
+	settlement          *settlement // what stands for the request in a batch of settlements, if it is one
+	noContent           bool        // success is 204
+	isUrgent            bool        // a renewal, a close or a charge
 	isProbe             bool
 	connectsEarly       bool   // connecting may take only half of the time, so that another endpoint can be tried
 	onConnection        func() // is called once the attempt has a connection, unless it is nil
@@ -203,7 +203,7 @@ func (e *endpoint) attempt(ctx context.Context, r request, deadline time.Time) (
 		failure = resp.failure(r)
 	}
 	// The status does not tell, since a batch succeeds even if all of its calls fail.
-	if failure == nil && (r.isUrgent || bytes.Contains(resp.body, []byte(`"decisions":`))) {
+	if failure == nil && (bytes.Contains(resp.body, []byte(`"decisions":`)) || r.isUrgent && !outagePattern.Match(resp.body)) {
 		e.served.Add(1)
 	}
 	if failure != nil && failure.isTransportFailure {

@@ -244,7 +244,8 @@ func settleRequest(token string, costs []uint64) request {
 	}
 	r := request{method: http.MethodPost, path: reservationPath(token) + "/settle", noContent: true}
 	r.body, _ = json.Marshal(wireSettlement{Costs: costs}) // strings and integers always encode
-	r.settlement, _ = json.Marshal(wireSettlement{token, costs})
+	entry, _ := json.Marshal(wireSettlement{token, costs})
+	r.settlement = &settlement{body: entry, checks: max(len(costs), 1)}
 	return r
 }
 
@@ -296,6 +297,10 @@ func (c *Client) release(req request, checks []Check) error {
 	defer c.denials.invalidate(checks)
 	req.isUrgent = true
 	_, err := c.transport.send(context.Background(), req)
+	if failure := (*Error)(nil); req.settlement != nil && errors.As(err, &failure) && failure.Code == "not-found" {
+		req.settlement = nil // The node is too old for batches, and the costs must not be lost.
+		_, err = c.transport.send(context.Background(), req)
+	}
 	if errors.Is(err, ErrUnknownReservation) && mayHaveCounted(err) {
 		return nil // an earlier attempt succeeded, but its response was lost
 	}

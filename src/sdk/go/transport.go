@@ -83,7 +83,7 @@ func (t *transport) send(ctx context.Context, r request) (*response, error) {
 		case r.isWaiter():
 			resp, failure = e.sendWaiter(ctx, r, deadline)
 		case r.settlement != nil:
-			_, failure = e.settlements.submit(&call{ctx: ctx, alone: &r, body: r.settlement, checks: 1, deadline: deadline})
+			_, failure = e.settlements.submit(&call{ctx: ctx, alone: &r, body: r.settlement.body, checks: r.settlement.checks, deadline: deadline})
 		default:
 			resp, failure = e.send(r, deadline)
 		}

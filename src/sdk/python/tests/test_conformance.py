@@ -12,7 +12,7 @@ from distributed_rate_limiter import Client
 
 TABLE = json.loads((ROOT / "tests/sdk/conformance.json").read_text())
 CASES = [case for case in TABLE if "client" not in case]
-UNMET_NEEDS = {"sync": {"final-close", "abandon"}, "async": {"final-close"}}
+UNMET_NEEDS = {"sync": {"final-close", "abandon", "batched-settlements"}, "async": {"final-close"}}
 FAULT_CASES = [
     pytest.param(kind, case, id=f"{kind}-{case['name']}")
     for case in TABLE

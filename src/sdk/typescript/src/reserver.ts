@@ -1,10 +1,15 @@
 import { IS_REQUEST_SCOPED, waitUntil } from "#runtime";
 import { Attempts, type Wait } from "./attempts.js";
 import { expectReleased, SETTLEMENTS } from "./batch-kinds.js";
-import { Batcher } from "./batcher.js";
+import { Batcher, type Entry } from "./batcher.js";
 import type { DenialCache } from "./denial-cache.js";
 import type { Endpoints } from "./endpoints.js";
-import { closedError, UnavailableError, UnknownReservationError } from "./errors.js";
+import {
+  closedError,
+  RateLimiterError,
+  UnavailableError,
+  UnknownReservationError,
+} from "./errors.js";
 import { requirePositive } from "./options.js";
 import {
   type CheckResult,
@@ -130,14 +135,17 @@ export class Reserver {
     if (token === "") return;
     const path = `${pathOf(token)}/settle`;
     const alone: HttpRequest = { method: "POST", path, body: encodeBody({ costs }) };
-    const entry = { body: JSON.stringify({ reservation: token, costs }), checkCount: 1, alone };
-    await this.track(this.#finish(checks, alone, () => this.#settlements.submit(entry)));
+    const entry = {
+      body: JSON.stringify({ reservation: token, costs }),
+      checkCount: costs.length,
+      alone,
+    };
+    await this.track(this.#finish(checks, alone, entry));
   }
 
   async cancel(token: string, checks: readonly Check[] = []): Promise<void> {
     if (token === "") return;
-    const request: HttpRequest = { method: "DELETE", path: pathOf(token) };
-    await this.track(this.#finish(checks, request, () => this.#release(request, this.#timeoutMs)));
+    await this.track(this.#finish(checks, { method: "DELETE", path: pathOf(token) }));
   }
 
   /** Lets `task` finish before the client closes, or before the runtime ends the request. */
@@ -244,26 +252,30 @@ export class Reserver {
   }
 
   /**
-   * Settles or cancels for a caller, by `release`. If the limiter is down, the caller does not wait,
-   * and `request` is sent in the background.
+   * Settles or cancels for a caller, who does not wait for a limiter that is known to be down. With an
+   * `entry`, the request may become part of a batch.
    */
-  async #finish(
-    checks: readonly Check[],
-    request: HttpRequest,
-    release: () => Promise<void>,
-  ): Promise<void> {
+  async #finish(checks: readonly Check[], request: HttpRequest, entry?: Entry): Promise<void> {
     if (!this.#endpoints.isReachable()) {
       this.#inBackground(this.#cleanUp(checks, request));
       return;
     }
     try {
-      await release();
+      await (entry ? this.#settleInBatch(entry) : this.#release(request, this.#timeoutMs));
     } catch (error) {
       if (error instanceof UnavailableError) this.#inBackground(this.#cleanUp(checks, request));
       throw error;
     } finally {
       this.#denials.invalidate(checks);
     }
+  }
+
+  #settleInBatch(entry: Entry): Promise<void> {
+    return this.#settlements.submit(entry).catch((error) => {
+      if (!(error instanceof RateLimiterError && error.code === "not-found")) throw error;
+      // The node is too old for batches, and the costs must not be lost.
+      return this.#release(entry.alone, this.#timeoutMs);
+    });
   }
 
   #cleanUp(checks: readonly Check[], request: HttpRequest): Promise<void> {

@@ -225,7 +225,9 @@ class ReservationState:
         path = f"{_path(self._token)}/settle"
         body = encode_body({"costs": costs})
         in_batch = encode_body({"reservation": self._token, "costs": costs})
-        return Request("POST", path, body, JSON, urgent=True, batch_size=1, settlement=in_batch)
+        return Request(
+            "POST", path, body, JSON, urgent=True, batch_size=len(costs), settlement=in_batch
+        )
 
     def _ask(self) -> Operation[AtomicDecision]:
         fields: dict[str, object] = {"checks": encode_checks(self._checks), "id": self._id}
@@ -326,7 +328,7 @@ class ReservationState:
             self._close_in_background(request)
             return
         try:
-            yield from self._core.channel.call(request, expect_no_content)
+            yield from self._send_close(request)
         except (AbandonedError, UnavailableError):
             self._close_in_background(request)
             raise
@@ -336,6 +338,15 @@ class ReservationState:
                 raise
         finally:
             self._core.denials.invalidate(self._checks)
+
+    def _send_close(self, request: Request) -> Operation[None]:
+        try:
+            yield from self._core.channel.call(request, expect_no_content)
+        except RateLimiterError as error:
+            if not request.batch_size or error.code != "not-found":
+                raise
+            # The node is too old for batches, and the costs must not be lost.
+            yield from self._send_close(replace(request, batch_size=0))
 
     def _close_in_background(self, request: Request) -> None:
         self._core.cleanup.get().submit(self._ensure_closed(request))

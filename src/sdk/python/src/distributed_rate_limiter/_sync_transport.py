@@ -73,7 +73,8 @@ class SyncTransport:
                 raise
 
     def send(self, attempt: Attempt) -> Reply:
-        if not attempt.request.batch_size:
+        # A finalizer or a signal handler may settle while its thread holds the lock.
+        if not attempt.request.batch_size or attempt.request.settlement:
             return self._send_batch([attempt])[0]
         mailbox = _Mailbox()
         try:
