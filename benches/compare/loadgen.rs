@@ -282,7 +282,8 @@ fn parse_http<'a>(mut input: &'a [u8], outcomes: &mut Vec<Outcome>) -> Option<&'
             outcomes.push(Outcome::Allowed);
         } else if object.starts_with(r#""allowed":false"#) || is_lone_denial {
             outcomes.push(Outcome::Denied);
-        } else if object.starts_with(r#""type":"#) {
+        } else if object.starts_with(r#""type":"#) && object.contains(r#""code":"#) {
+            // A denial's cause has a type too, but no code.
             outcomes.push(Outcome::Failed);
         }
     }
