@@ -74,7 +74,7 @@ class Store:
         self.options: dict[str, Any] = {"key_prefix": self.prefix, "socket_timeout": TIMEOUT}
         self.cleanup = cleanup
 
-    def unreachable(self) -> "Store":
+    def unreachable(self) -> Store:
         store = Store("drl://127.0.0.1:1" if self.is_ours else "redis://127.0.0.1:1", self.cleanup)
         store.options["socket_timeout"] = 0.02
         return store
@@ -108,7 +108,7 @@ class Stores:
             expected = case.scenario(Store(self.redis, cleanup))
             try:
                 actual = case.scenario(Store(self.ours, cleanup))
-            except (ConfigurationError, ImproperlyConfigured):
+            except ConfigurationError, ImproperlyConfigured:
                 if not case.note:
                     raise
                 return f"Not supported. {case.note}"

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from distributed_rate_limiter import Client
 
@@ -25,8 +25,8 @@ from distributed_rate_limiter._core import Core
 Core.__init__.__kwdefaults__["timeout"] = {TIMEOUT}
 """  # Code to run before an example, so that it passes on an overloaded machine.
 
-Connect: TypeAlias = Callable[..., Client]
-Cancellation: TypeAlias = Future[Callable[[], object]]
+type Connect = Callable[..., Client]
+type Cancellation = Future[Callable[[], object]]
 
 
 @dataclass

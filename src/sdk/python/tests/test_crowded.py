@@ -7,7 +7,7 @@ import itertools
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn, TypeAlias
+from typing import Any, NamedTuple, NoReturn
 
 import flask
 import pytest
@@ -47,8 +47,8 @@ class Answer(NamedTuple):
     text: str
 
 
-Get: TypeAlias = Callable[[str, dict[str, str]], Any]
-Site: TypeAlias = Callable[[Cluster, Sequence[Rule], ExitStack], Get]
+type Get = Callable[[str, dict[str, str]], Any]
+type Site = Callable[[Cluster, Sequence[Rule], ExitStack], Get]
 
 
 def fail(*_: object) -> NoReturn:

@@ -3,7 +3,6 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection, HTTPResponse
-from typing import TypeAlias
 
 import pytest
 from support import TIMEOUT, Cluster, serve
@@ -13,7 +12,7 @@ from websockets.sync.client import connect
 UVICORN = "uvicorn --log-level error --fd {fd} "
 GUNICORN = "gunicorn --log-level error --bind fd://{fd} --preload --workers 2 --threads 4 -t 0 "
 NATIVE = ["fastapi", "asgi", "wsgi", "drf"]
-Ports: TypeAlias = dict[str, list[int]]
+type Ports = dict[str, list[int]]
 
 
 @pytest.fixture(scope="module")

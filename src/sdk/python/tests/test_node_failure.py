@@ -3,14 +3,11 @@ import os
 import signal
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import TypeVar
 
 import pytest
 from support import TIMEOUT, Cluster, start_cluster
 
 from distributed_rate_limiter import AsyncClient, Client, Decision, UnavailableError
-
-T = TypeVar("T")
 
 
 @pytest.fixture
@@ -19,7 +16,7 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-async def through_failover(call: Callable[..., Awaitable[T]], policy: str, key: str) -> T:
+async def through_failover[T](call: Callable[..., Awaitable[T]], policy: str, key: str) -> T:
     """Repeats a call while a live node reports that the key has no owner yet, as on a busy machine.
 
     Any other error is the client's fault.

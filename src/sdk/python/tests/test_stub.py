@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -25,14 +25,12 @@ from distributed_rate_limiter._http import AttemptFailed, Endpoint, Request, Res
 from distributed_rate_limiter._operation import Operation, Turn
 from distributed_rate_limiter._reservation import DEFAULT_MAX_HOLD, ReservationState
 
-T = TypeVar("T")
-
 
 @dataclass
 class Clock:
     now: float = 100
 
-    def answer(self, operation: Operation[T], response: Response, *, delay: float) -> T:
+    def answer[T](self, operation: Operation[T], response: Response, *, delay: float) -> T:
         """Runs an operation whose only request is answered after `delay` seconds."""
         next(operation)
         self.now += delay

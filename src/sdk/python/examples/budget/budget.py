@@ -497,7 +497,7 @@ def error_response(error: UnboundedCostError | RateLimiterError) -> httpx2.Respo
     return httpx2.Response(status, headers=retry_header(status), json=body)
 
 
-def with_body(response: httpx2.Response, body: "Body | AsyncBody") -> httpx2.Response:
+def with_body(response: httpx2.Response, body: Body | AsyncBody) -> httpx2.Response:
     headers = headers_for_new_body(response.headers)
     extensions = response.extensions
     return httpx2.Response(

@@ -1,23 +1,21 @@
 """What the middleware hands to the handler of a request that it has allowed."""
 
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
-from typing import Any, Generic, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from ._admission import Admission
 from ._operation import Operation
 from ._types import AtomicDecision
 
-Result = TypeVar("Result")
 
-
-class Held(NamedTuple, Generic[Result]):
+class Held[Result](NamedTuple):
     """One layer's reservation, and the function with which its client runs an operation."""
 
     admission: Admission
     run: Callable[[Operation[None]], Result]
 
 
-class _Handle(Generic[Result]):
+class _Handle[Result]:
     def __init__(
         self,
         decision: AtomicDecision | None,

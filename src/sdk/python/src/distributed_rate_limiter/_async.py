@@ -13,7 +13,7 @@ from ._async_transport import AsyncTransport
 from ._core import Core
 from ._errors import RateLimiterError
 from ._key_name import KeyName
-from ._operation import Operation, T
+from ._operation import Operation
 from ._options import Options, Urls
 from ._reservation import DEFAULT_MAX_HOLD, RenewalErrorHandler, ReservationState
 from ._types import (
@@ -123,7 +123,7 @@ class AsyncClient:
         max_hold: float = DEFAULT_MAX_HOLD,
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
-    ) -> "PendingReservation":
+    ) -> PendingReservation:
         """Takes permits for an estimated cost. See `Client.reserve`.
 
         If the calling task is cancelled while it is making the reservation, the client cancels the
@@ -146,7 +146,7 @@ class AsyncClient:
         max_hold: float = DEFAULT_MAX_HOLD,
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
-    ) -> "PendingReservation":
+    ) -> PendingReservation:
         """Makes one reservation for several checks. See `Client.reserve_all` and `reserve`.
 
         Returns:
@@ -320,7 +320,7 @@ class AsyncClient:
 
         await self._transport().run_shielded(operation, if_abandoned=log_failure)
 
-    async def _run(self, operation: Operation[T]) -> T:
+    async def _run[T](self, operation: Operation[T]) -> T:
         return await self._transport().run(operation)
 
     def _transport(self) -> AsyncTransport:

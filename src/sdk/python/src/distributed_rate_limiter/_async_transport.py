@@ -7,7 +7,6 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from time import monotonic
-from typing import TypeAlias
 
 from ._batch import WATCH_INTERVAL, Attempt, Batcher, halfway_to, merge, split
 from ._connection_limit import MAX_CONNECTIONS, ConnectionLimits, Slot
@@ -20,10 +19,10 @@ from ._http import (
     ResponseParser,
 )
 from ._keepalive import enable_keepalive
-from ._operation import Operation, Reply, T, Turn, abandon
+from ._operation import Operation, Reply, Turn, abandon
 from ._resolver import Address, AddressOrder, Peer, resolve
 
-_Connection: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter, Peer]
+type _Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter, Peer]
 
 MIN_GRACE = 0.002
 MAX_GRACE = 0.25
@@ -60,9 +59,9 @@ class AsyncTransport:
         self._batches: dict[asyncio.Task[None], list[asyncio.Future[Reply]]] = {}
         self._shielded: set[asyncio.Task[object]] = set()
         self._renewals: set[asyncio.Task[None]] = set()
-        self._disconnector: AsyncGenerator[None, None] | None = None
+        self._disconnector: AsyncGenerator[None] | None = None
 
-    async def run(self, operation: Operation[T]) -> T:
+    async def run[T](self, operation: Operation[T]) -> T:
         reply: Reply | None = None
         while True:
             try:
@@ -82,7 +81,7 @@ class AsyncTransport:
                 abandon(operation)
                 raise
 
-    async def run_shielded(
+    async def run_shielded[T](
         self, operation: Operation[T], if_abandoned: Callable[[BaseException | None], object]
     ) -> T:
         """Finishes `operation` even if the caller is cancelled, and then calls `if_abandoned`.
@@ -136,7 +135,7 @@ class AsyncTransport:
             await self._disconnector.aclose()
         await asyncio.sleep(0)  # Transports release their sockets in the loop's next iteration.
 
-    async def _disconnect_when_closed(self) -> AsyncGenerator[None, None]:
+    async def _disconnect_when_closed(self) -> AsyncGenerator[None]:
         """A loop has no shutdown hook, but `asyncio.run` ends by closing suspended generators."""
         try:
             yield

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from time import monotonic
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ._http import JSON, Endpoint, Request, Response
 
@@ -22,8 +22,6 @@ With the six batches of a busy client that is 1.5 ms. The slower a node is, the 
 get.
 """
 WATCH_INTERVAL = 1.0
-
-M = TypeVar("M")
 
 
 @dataclass(slots=True, eq=False)
@@ -47,7 +45,7 @@ def halfway_to(deadline: float) -> float:
     return (monotonic() + deadline) / 2
 
 
-class Batcher(Generic[M]):
+class Batcher[M]:
     """Queues attempts, each with a mailbox `M`, so that they can share a request.
 
     While there is room, a transport only lets the callers that are ready to run join the queue.
@@ -140,7 +138,7 @@ def split(attempts: list[Attempt], response: Response) -> list[Response]:
     try:
         results = zip(attempts, response.json["results"], strict=True)
         return [Response(_status_of(result), result) for _, result in results]
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         raise attempts[0].endpoint.protocol_error("expected one result per request") from None
 
 

@@ -18,7 +18,7 @@ class DenialCache:
     It uses only atomic dictionary operations: a lock could be held during a fork.
     """
 
-    _instances: ClassVar["WeakSet[DenialCache]"] = WeakSet()
+    _instances: ClassVar[WeakSet[DenialCache]] = WeakSet()
 
     def __init__(self, size: int) -> None:
         self._size = size

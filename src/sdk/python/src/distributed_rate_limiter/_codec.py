@@ -16,7 +16,7 @@ from ._errors import (
     UnknownReservationError,
 )
 from ._http import AttemptFailed, Blame, Endpoint, Response
-from ._operation import Reply, T
+from ._operation import Reply
 from ._types import (
     AtomicDecision,
     Block,
@@ -106,7 +106,7 @@ def _validate_limit(policy: str, limit: object) -> None:
         raise InvalidRequestError(message, "invalid-limit")
 
 
-def interpret(endpoint: Endpoint, reply: Reply, parse: Callable[[Response], T]) -> T:
+def interpret[T](endpoint: Endpoint, reply: Reply, parse: Callable[[Response], T]) -> T:
     """Returns the parsed response, or raises the error that `reply` stands for."""
     # Each call gets its own error, because the calls of a batch share the reply.
     if isinstance(reply, ProtocolError):
@@ -135,7 +135,7 @@ def interpret(endpoint: Endpoint, reply: Reply, parse: Callable[[Response], T]) 
         if 200 <= status < 300 or (status == 429 and reply.json["code"] == "denied"):
             return parse(reply)
         raise _parse_problem(reply)
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         body = reply.body or reply.json
         raise endpoint.protocol_error(f"status {status} with {body!r:.80}") from None
 

@@ -39,7 +39,7 @@ class ConnectionLimits:
     def __init__(self) -> None:
         self._limits: dict[tuple[Endpoint, bool], _Limit] = {}
 
-    def slot_for(self, attempt: Attempt) -> "Slot":
+    def slot_for(self, attempt: Attempt) -> Slot:
         is_waiter = attempt.request.wait_until is not None
         key = (attempt.endpoint, is_waiter)
         if key not in self._limits:

@@ -142,7 +142,7 @@ class RateLimitExceededError(RateLimiterError):
         self.retry_after = result.retry_after
         """The number of seconds until the same call can be allowed."""
 
-    def __reduce__(self) -> tuple[type["RateLimitExceededError"], tuple[AtomicDecision]]:
+    def __reduce__(self) -> tuple[type[RateLimitExceededError], tuple[AtomicDecision]]:
         return type(self), (self.result,)
 
 

@@ -1,11 +1,8 @@
 import os
 from collections.abc import Callable
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class PerProcess(Generic[T]):
+class PerProcess[T]:
     """A value that a forked child creates again for itself.
 
     A child must not use its parent's connections, and has none of the threads that may have held

@@ -8,7 +8,6 @@ with blocking calls or with asyncio. So read `yield` and `yield from` as `await`
 from collections.abc import Generator
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import TypeAlias, TypeVar
 
 from ._batch import Attempt
 from ._errors import AbandonedError, ProtocolError
@@ -23,9 +22,8 @@ class Turn:
         self.ready = Future[None]()
 
 
-T = TypeVar("T")
-Reply: TypeAlias = Response | AttemptFailed | ProtocolError
-Operation: TypeAlias = Generator[Attempt | Turn | float, Reply | None, T]
+type Reply = Response | AttemptFailed | ProtocolError
+type Operation[T] = Generator[Attempt | Turn | float, Reply | None, T]
 
 
 def abandon(operation: Operation[object]) -> None:

@@ -53,7 +53,7 @@ def _parse_retry_after(value: str) -> float | None:
         return sum(float(number) * _UNIT_SECONDS[unit] for number, unit in re.findall(_TERM, value))
     try:
         date = parsedate_to_datetime(value)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     # The obsolete asctime format names no time zone, and means UTC.
     date = date.replace(tzinfo=date.tzinfo or UTC)

@@ -329,7 +329,7 @@ class ReservationState:
             return
         try:
             yield from self._send_close(request)
-        except (AbandonedError, UnavailableError):
+        except AbandonedError, UnavailableError:
             self._close_in_background(request)
             raise
         except UnknownReservationError as error:

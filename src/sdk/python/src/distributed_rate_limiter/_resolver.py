@@ -10,13 +10,13 @@ import socket
 import threading
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 from ._fork import PerProcess
 
-Peer: TypeAlias = tuple[Any, ...]
+type Peer = tuple[Any, ...]
 """What `getpeername` returns."""
-Address: TypeAlias = tuple[socket.AddressFamily, socket.SocketKind, int, str, Peer]
+type Address = tuple[socket.AddressFamily, socket.SocketKind, int, str, Peer]
 """An entry of the list that `getaddrinfo` returns."""
 
 MAX_LEFT_ADDRESSES = 16

@@ -32,7 +32,7 @@ from ._errors import (
 )
 from ._fork import PerProcess
 from ._http import AttemptFailed, Endpoint, Request, Response
-from ._operation import Operation, Reply, T
+from ._operation import Operation, Reply
 
 MAX_REQUESTS = 5
 MAX_RESENDS = 2
@@ -67,7 +67,7 @@ class Channel:
         self.times_closed += 1
         self._balancer.get().close()
 
-    def call(
+    def call[T](
         self, request: Request, parse: Callable[[Response], T], *, background: bool = False
     ) -> Operation[T]:
         """Sends `request`, and retries it until it is answered or its time is up.

@@ -11,7 +11,7 @@ from ._core import Core
 from ._errors import RateLimiterError
 from ._fork import PerProcess
 from ._key_name import KeyName
-from ._operation import Operation, T
+from ._operation import Operation
 from ._options import Options, Urls
 from ._reservation import DEFAULT_MAX_HOLD, RenewalErrorHandler, ReservationState
 from ._sync_transport import SyncTransport
@@ -212,7 +212,7 @@ class Client:
         max_hold: float = DEFAULT_MAX_HOLD,
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
-    ) -> "Reservation":
+    ) -> Reservation:
         """Takes permits for an estimated cost, which you correct when you know the real cost.
 
         The client renews the reservation until you close or detach it. A `with` statement closes it
@@ -267,7 +267,7 @@ class Client:
         max_hold: float = DEFAULT_MAX_HOLD,
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
-    ) -> "Reservation":
+    ) -> Reservation:
         """Makes one reservation for several checks, and counts either all of them or none.
 
         The keyword arguments have the same meaning as in `reserve`.
@@ -634,7 +634,7 @@ class Client:
         self._run(admission.open())
         return admission
 
-    def _run(self, operation: Operation[T]) -> T:
+    def _run[T](self, operation: Operation[T]) -> T:
         return self._transport.get().run(operation)
 
 

@@ -7,7 +7,6 @@ import time
 from collections import defaultdict, deque
 from concurrent import futures
 from contextlib import suppress
-from typing import TypeAlias
 
 from ._batch import WATCH_INTERVAL, Attempt, Batcher, halfway_to, merge, split
 from ._connection_limit import MAX_CONNECTIONS, ConnectionLimits, Slot
@@ -21,10 +20,10 @@ from ._http import (
     ResponseParser,
 )
 from ._keepalive import enable_keepalive
-from ._operation import Operation, Reply, T, Turn, abandon
+from ._operation import Operation, Reply, Turn, abandon
 from ._resolver import Address, AddressOrder, Peer, resolve
 
-_Connection: TypeAlias = tuple[socket.socket, Peer]
+type _Connection = tuple[socket.socket, Peer]
 
 
 class _Mailbox:
@@ -53,7 +52,7 @@ class SyncTransport:
     def __del__(self) -> None:
         self.close()
 
-    def run(self, operation: Operation[T]) -> T:
+    def run[T](self, operation: Operation[T]) -> T:
         reply: Reply | None = None
         while True:
             try:

@@ -18,7 +18,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from math import isnan
 from time import monotonic
-from typing import TypeAlias
 
 from ._arguments import require_seconds
 from ._errors import AbandonedError, RateLimiterError, UnavailableError, closed_error, may_fail_open
@@ -42,10 +41,10 @@ RETRY_SPACING = 0.003
 NO_ROOM = ("queue-full", "key-overloaded")
 """The codes with which a node refuses a waiter for now, without counting it."""
 
-Send: TypeAlias = Callable[[Request], Operation[AtomicDecision]]
-Discard: TypeAlias = Callable[[], Operation[None]]
+type Send = Callable[[Request], Operation[AtomicDecision]]
+type Discard = Callable[[], Operation[None]]
 """Cancels the reservation that the latest request has opened."""
-_QueueId: TypeAlias = frozenset[tuple[str, str, str]]
+type _QueueId = frozenset[tuple[str, str, str]]
 """The policy, the key and any inline limits of each check.
 
 Waiters share a queue only if they share all keys. Otherwise a crawler's waiters for one slow site
@@ -114,7 +113,7 @@ class WaitQueues:
                     self._queues.pop(queue_id, None)
                     self._lock.notify_all()
 
-    def _ask_until_decided(self, waiter: "_Waiter") -> Operation[AtomicDecision]:
+    def _ask_until_decided(self, waiter: _Waiter) -> Operation[AtomicDecision]:
         with self._lock:
             self._connections.join(waiter)
 
@@ -125,7 +124,7 @@ class WaitQueues:
             return (yield from self._stay_at_node(waiter))
         return (yield from self._poll_last(waiter))
 
-    def _poll_until_connected(self, waiter: "_Waiter") -> Operation[AtomicDecision | None]:
+    def _poll_until_connected(self, waiter: _Waiter) -> Operation[AtomicDecision | None]:
         """Returns a grant, or None as soon as the waiter has a connection or its time is up."""
         request = waiter.request
         backoff = INITIAL_BACKOFF
@@ -169,7 +168,7 @@ class WaitQueues:
         yield from self._sleep(waiter, request.wait_left(), self._connections)
         return None
 
-    def _stay_at_node(self, waiter: "_Waiter") -> Operation[AtomicDecision]:
+    def _stay_at_node(self, waiter: _Waiter) -> Operation[AtomicDecision]:
         """Resends a waiter that the node has no room for. Other processes may have taken it all.
 
         Even then the node grants a key that has room, and it refuses no waiter whose time is up.
@@ -188,7 +187,7 @@ class WaitQueues:
             yield from self._sleep(waiter, min(delay, request.wait_left()))
             backoff = min(2 * backoff, MAX_BACKOFF)
 
-    def _poll_last(self, waiter: "_Waiter") -> Operation[AtomicDecision]:
+    def _poll_last(self, waiter: _Waiter) -> Operation[AtomicDecision]:
         """Gets a node's decision for a waiter whose time is up before its turn."""
         with self._lock:
             self._polls.join(waiter)
@@ -200,7 +199,7 @@ class WaitQueues:
             with self._lock:
                 self._polls.leave(waiter)
 
-    def _sleep(self, waiter: "_Waiter", duration: float, *queues: TurnQueue) -> Operation[None]:
+    def _sleep(self, waiter: _Waiter, duration: float, *queues: TurnQueue) -> Operation[None]:
         """Ends early if the waiter has its turn in one of `queues`. Fails if the client closes."""
         with self._lock:
             is_due = self._closed.is_set() or any(queue.has_turn(waiter) for queue in queues)

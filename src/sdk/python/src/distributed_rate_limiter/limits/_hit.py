@@ -105,7 +105,7 @@ def _parse_limit(key: str) -> tuple[int, int]:
     try:
         _, permits, multiple, unit = key.rsplit("/", 3)
         return int(permits), int(multiple) * GRANULARITIES[unit].GRANULARITY.seconds
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         message = "a key for drl:// must end with its limit; make it with RateLimitItem.key_for()"
         raise ConfigurationError(message) from None
 
@@ -114,7 +114,7 @@ def _parse_cost(amount: object) -> int | None:
     """Returns None unless `amount`, which may come from an end user, is a number of at least 0."""
     try:
         cost: int = int(amount) if isinstance(amount, str) else ceil(amount)  # type: ignore[call-overload]
-    except (OverflowError, TypeError, ValueError):
+    except OverflowError, TypeError, ValueError:
         return None
     if cost < 0:
         _log_refused_refund()
