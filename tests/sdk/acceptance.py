@@ -34,7 +34,7 @@ async def eventually(assertion, *arguments, timeout_s=HANG_TIMEOUT_S):
     while True:
         try:
             return await assertion(*arguments)
-        except (ExpectationError, ConnectionRefusedError):
+        except ExpectationError, ConnectionRefusedError:
             if time.monotonic() > deadline:
                 raise
         await asyncio.sleep(0.05)
