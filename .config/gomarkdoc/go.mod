@@ -1,7 +1,7 @@
 // Pins gomarkdoc, with which tools/build-manual generates the Go SDK's API reference.
 module tools
 
-go 1.24
+go 1.27.0
 
 tool github.com/princjef/gomarkdoc/cmd/gomarkdoc
 

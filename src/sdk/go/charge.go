@@ -74,8 +74,13 @@ func (c *Client) charge(ctx context.Context, checks []Check) ([]Charge, error) {
 	if err != nil {
 		return nil, err
 	}
-	req := request{method: http.MethodPost, path: "/v1/charge", body: body, isUrgent: true}
-	req.atMostOnce = true
+	req := request{
+		method:     http.MethodPost,
+		path:       "/v1/charge",
+		body:       body,
+		isUrgent:   true,
+		atMostOnce: true,
+	}
 	response, err := c.transport.send(ctx, req)
 	if err != nil {
 		return nil, err

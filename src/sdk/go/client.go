@@ -152,8 +152,8 @@ func (c *Client) conclude(operation Operation, checks []Check, start time.Time, 
 }
 
 func (c *Client) fallbackCovers(err error) bool {
-	var failure *Error
-	if !errors.As(err, &failure) || failure.kind != ErrUnavailable {
+	failure, ok := errors.AsType[*Error](err)
+	if !ok || failure.kind != ErrUnavailable {
 		return false
 	}
 	return c.fallback == Deny || (c.fallback == Allow && failure.mayFailOpen())
@@ -255,11 +255,11 @@ func (c *Client) Policies(ctx context.Context) (toml, etag string, err error) {
 func (c *Client) SetPolicies(ctx context.Context, toml, etag string) (string, error) {
 	defer c.denials.clear()
 	response, err := c.transport.call(ctx, request{
-		method:      http.MethodPut,
-		path:        "/v1/policies",
-		header:      http.Header{"Content-Type": {"application/toml"}, "If-Match": {etag}},
-		body:        []byte(toml),
-		callOptions: callOptions{atMostOnce: true},
+		method:     http.MethodPut,
+		path:       "/v1/policies",
+		header:     http.Header{"Content-Type": {"application/toml"}, "If-Match": {etag}},
+		body:       []byte(toml),
+		atMostOnce: true,
 	})
 	if err != nil {
 		return "", err

@@ -1,5 +1,3 @@
-//go:build go1.25
-
 package ratelimit_test
 
 // This file runs the cases of tests/sdk/conformance.json, as the README beside it specifies.

@@ -1,5 +1,3 @@
-//go:build go1.25
-
 package ratelimit_test
 
 import (
@@ -381,8 +379,7 @@ func nullIfEmpty(text string) any {
 
 func outcomeObject(o ratelimit.Outcome) object {
 	fields := object{"operation": o.Operation, "policies": o.Policies, "result": o.Result, "degraded": o.Degraded}
-	var failure *ratelimit.Error
-	if errors.As(o.Err, &failure) {
+	if failure, ok := errors.AsType[*ratelimit.Error](o.Err); ok {
 		fields["error"] = failure.Code
 	}
 	return fields

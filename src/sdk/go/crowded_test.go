@@ -1,5 +1,3 @@
-//go:build go1.25
-
 package ratelimit_test
 
 // The middleware in a site with a mounted application, static files, error pages and cache headers,

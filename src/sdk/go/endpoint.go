@@ -288,10 +288,10 @@ func (e *endpoint) encode(r request, deadline time.Time) (*http.Request, error) 
 // networkError classifies the failure to get an HTTP response. A misconfiguration is no outage:
 // under the Allow fallback it would silently disable all limits.
 func (e *endpoint) networkError(attempt context.Context, err error, wasSent bool) *Error {
-	var op *net.OpError
-	isTLSAlert := errors.As(err, &op) && op.Op == "remote error"
-	isUntrusted := errors.As(err, new(*tls.CertificateVerificationError))
-	isNotTLS := errors.As(err, new(tls.RecordHeaderError))
+	op, isOp := errors.AsType[*net.OpError](err)
+	isTLSAlert := isOp && op.Op == "remote error"
+	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](err)
+	_, isNotTLS := errors.AsType[tls.RecordHeaderError](err)
 	isNotHTTP := strings.Contains(err.Error(), "malformed")              // net/http has no type for this
 	isOutOfFiles := strings.Contains(err.Error(), "too many open files") // a DNSError hides the errno
 

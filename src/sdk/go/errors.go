@@ -173,14 +173,14 @@ func transportError(code, detail string, wasSent bool) *Error {
 
 // hasCode reports whether err is an [Error] with one of codes.
 func hasCode(err error, codes ...string) bool {
-	var e *Error
-	return errors.As(err, &e) && slices.Contains(codes, e.Code)
+	e, ok := errors.AsType[*Error](err)
+	return ok && slices.Contains(codes, e.Code)
 }
 
 // mayHaveCounted reports whether err is that of a call that may have changed something.
 func mayHaveCounted(err error) bool {
-	var e *Error
-	return errors.As(err, &e) && e.MayHaveCounted
+	e, ok := errors.AsType[*Error](err)
+	return ok && e.MayHaveCounted
 }
 
 // problem is the body of an error response (RFC 9457).

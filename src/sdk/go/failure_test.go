@@ -1,4 +1,4 @@
-//go:build go1.25 && unix
+//go:build unix
 
 package ratelimit_test
 
@@ -43,8 +43,8 @@ func checkThroughFailover(t *testing.T, client *ratelimit.Client, key string) {
 		if d.Allowed {
 			return
 		}
-		var e *ratelimit.Error
-		isFailingOver := errors.As(err, &e) && (e.Code == "counts-unavailable" || e.Code == "response-lost")
+		e, ok := errors.AsType[*ratelimit.Error](err)
+		isFailingOver := ok && (e.Code == "counts-unavailable" || e.Code == "response-lost")
 		if !isFailingOver || time.Now().After(deadline) {
 			t.Errorf("key %s: got %+v, %v", key, d, err)
 			return

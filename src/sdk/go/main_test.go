@@ -1,5 +1,3 @@
-//go:build go1.25
-
 package ratelimit_test
 
 import (
@@ -85,8 +83,8 @@ func equal[T comparable](t *testing.T, what string, got, want T) {
 
 func wantError(t *testing.T, err, kind error, text string) *ratelimit.Error {
 	t.Helper()
-	var e *ratelimit.Error
-	if !errors.As(err, &e) || !errors.Is(err, kind) || !strings.Contains(err.Error(), text) {
+	e, ok := errors.AsType[*ratelimit.Error](err)
+	if !ok || !errors.Is(err, kind) || !strings.Contains(err.Error(), text) {
 		t.Fatalf("got error %v, want %q that mentions %q", err, kind, text)
 	}
 	return e

@@ -94,8 +94,8 @@ func (m Middleware) serve(w http.ResponseWriter, r *http.Request, next http.Hand
 // A denial gets the headers and the response of [WriteDenial], and any other error gets the default
 // response of OnError. WriteError does not call the hooks, and also works on a zero Middleware.
 func (m Middleware) WriteError(w http.ResponseWriter, r *http.Request, err error) {
-	var failure *Error
-	if !errors.As(err, &failure) || failure.kind != ErrRateLimitExceeded {
+	failure, ok := errors.AsType[*Error](err)
+	if !ok || failure.kind != ErrRateLimitExceeded {
 		writeError(w, r, err)
 		return
 	}

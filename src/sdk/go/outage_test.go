@@ -1,5 +1,3 @@
-//go:build go1.25
-
 package ratelimit
 
 // These tests of outages run on a controlled clock. The conformance table has those with real nodes.

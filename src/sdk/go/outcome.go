@@ -96,8 +96,7 @@ func (r *reporter) report(operation Operation, checks []Check, start time.Time, 
 		cause = &Error{Code: "counts-unavailable", Detail: detail, kind: ErrUnavailable}
 	}
 
-	var failure *Error
-	if errors.As(cause, &failure) {
+	if failure, ok := errors.AsType[*Error](cause); ok {
 		// An end user can cause these at will, and must not use up a warning.
 		if failure.Code != "cancelled" && !IsCallerError(failure) {
 			r.checkFailed(start, failure, checks)
@@ -145,8 +144,8 @@ func (r *reporter) checkFailed(start time.Time, failure *Error, checks []Check) 
 
 // cleanupFinished logs the error, if any, of clean-up that no caller waits for.
 func (r *reporter) cleanupFinished(start time.Time, err error, checks []Check) {
-	var failure *Error
-	if !errors.As(err, &failure) || failure.kind == ErrUnknownReservation {
+	failure, ok := errors.AsType[*Error](err)
+	if !ok || failure.kind == ErrUnknownReservation {
 		return // nothing is held any more
 	}
 	const problem = "could not close a reservation"
@@ -159,8 +158,7 @@ func (r *reporter) cleanupFinished(start time.Time, err error, checks []Check) {
 
 // permitLost logs that a request of the middleware continues without its concurrency permits.
 func (r *reporter) permitLost(err error, checks []Check) {
-	var failure *Error
-	if errors.As(err, &failure) {
+	if failure, ok := errors.AsType[*Error](err); ok {
 		const message = "rate limiter lost the concurrency permit of a running request"
 		r.reservations.logFailure(r.log(), message, time.Now(), failure, checks)
 	}

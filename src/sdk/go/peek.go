@@ -28,10 +28,10 @@ func (c *Client) peek(ctx context.Context, check Check) reply {
 		return reply{err: err}
 	}
 	response, err := c.transport.call(ctx, request{
-		method:      http.MethodPost,
-		path:        "/v1/peek/" + url.PathEscape(check.policy),
-		body:        body,
-		callOptions: callOptions{readOnly: true},
+		method:   http.MethodPost,
+		path:     "/v1/peek/" + url.PathEscape(check.policy),
+		body:     body,
+		readOnly: true,
 	})
 	if err != nil {
 		return reply{err: err}

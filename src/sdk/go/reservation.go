@@ -297,7 +297,7 @@ func (c *Client) release(req request, checks []Check) error {
 	defer c.denials.invalidate(checks)
 	req.isUrgent = true
 	_, err := c.transport.send(context.Background(), req)
-	if failure := (*Error)(nil); req.settlement != nil && errors.As(err, &failure) && failure.Code == "not-found" {
+	if req.settlement != nil && hasCode(err, "not-found") {
 		req.settlement = nil // The node is too old for batches, and the costs must not be lost.
 		_, err = c.transport.send(context.Background(), req)
 	}

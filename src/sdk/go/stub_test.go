@@ -1,5 +1,3 @@
-//go:build go1.25
-
 package ratelimit
 
 // These tests need a controlled clock, or responses that a node does not give on demand.

@@ -53,8 +53,12 @@ func (c *Client) wait(ctx context.Context, checks []Check, maxWait time.Duration
 		if err != nil {
 			return reply{err: err}
 		}
-		req := request{method: http.MethodPost, path: "/v1/check", body: body}
-		req.waitUntil = endOfWait(ctx, maxWait)
+		req := request{
+			method:    http.MethodPost,
+			path:      "/v1/check",
+			body:      body,
+			waitUntil: endOfWait(ctx, maxWait),
+		}
 		return c.sendWaiter(ctx, req, checks)
 	})
 }

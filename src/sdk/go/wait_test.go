@@ -1,5 +1,3 @@
-//go:build go1.25
-
 package ratelimit
 
 import (
@@ -334,8 +332,8 @@ func TestWaiterIsResentTwiceAfterAnInternalError(t *testing.T) {
 			client.waitQueues.connections.maxInFlight = connections
 
 			_, err := client.wait(t.Context(), []Check{NewCheck("p", "k")}, time.Minute)
-			var failure *Error
-			if !errors.As(err, &failure) || failure.Code != "internal" || !failure.MayHaveCounted || requests != 3 {
+			failure, ok := errors.AsType[*Error](err)
+			if !ok || failure.Code != "internal" || !failure.MayHaveCounted || requests != 3 {
 				t.Errorf("with %d connections, got %v after %d requests", connections, err, requests)
 			}
 		})

@@ -93,8 +93,7 @@ func (w *waiter) pollUntilConnected(ctx context.Context, connection *place) (rep
 // recordPoll reports whether a waiter with time left goes on after this answer. Its wait is not ended
 // by an outage, a flood or a policy's on_failure.
 func (w *waiter) recordPoll(answer reply) (retryAfter time.Duration, keepsWaiting bool) {
-	var failure *Error
-	if errors.As(answer.err, &failure) {
+	if failure, ok := errors.AsType[*Error](answer.err); ok {
 		w.recordFailure(failure)
 		isOutage := failure.kind == ErrUnavailable && failure.Code != "internal"
 		return failure.RetryAfter, isOutage || hasNoRoom(failure)
@@ -130,8 +129,8 @@ func (w *waiter) stayAtNode(ctx context.Context) reply {
 	for backoff := initialBackoff; ; backoff = min(2*backoff, maxBackoff) {
 		hadTimeLeft := w.request.waitLeft() > 0
 		answer := w.send(ctx, w.request)
-		var failure *Error
-		if !errors.As(answer.err, &failure) || !hasNoRoom(failure) || !hadTimeLeft {
+		failure, ok := errors.AsType[*Error](answer.err)
+		if !ok || !hasNoRoom(failure) || !hadTimeLeft {
 			return answer
 		}
 		w.recordFailure(failure)
@@ -165,8 +164,8 @@ func (w *waiter) send(ctx context.Context, req request) reply {
 // finalError returns the error of a call whose last request has failed with err. Once a node has said
 // that the policy fails closed or that the key is hot, a later outage must not fail open.
 func (w *waiter) finalError(err error) error {
-	var last *Error
-	if !errors.As(err, &last) {
+	last, ok := errors.AsType[*Error](err)
+	if !ok {
 		return err
 	}
 	final := *last

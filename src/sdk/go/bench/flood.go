@@ -58,9 +58,9 @@ func flood(opts options) floodReport {
 }
 
 func outcomeOf(decision ratelimit.Decision, err error) string {
-	var failure *ratelimit.Error
+	failure, ok := errors.AsType[*ratelimit.Error](err)
 	switch {
-	case errors.As(err, &failure):
+	case ok:
 		return failure.Code
 	case decision.Source == ratelimit.SourceDegraded:
 		return "degraded"

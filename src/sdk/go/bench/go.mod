@@ -1,6 +1,6 @@
 module distributed-rate-limiter/ratelimit/bench
 
-go 1.26.0
+go 1.27.0
 
 require (
 	distributed-rate-limiter/ratelimit v0.0.0
@@ -11,7 +11,7 @@ require (
 require (
 	github.com/cespare/xxhash/v2 v2.3.0 // indirect
 	go.uber.org/atomic v1.12.0 // indirect
-	golang.org/x/sys v0.50.0 // indirect
+	golang.org/x/sys v0.51.0 // indirect
 )
 
 replace distributed-rate-limiter/ratelimit => ../

@@ -183,9 +183,9 @@ func (i Interceptor) handlerStatus(ctx context.Context, err error) error {
 	if _, hasStatus := status.FromError(err); hasStatus {
 		return err
 	}
-	var failure *ratelimit.Error
+	failure, ok := errors.AsType[*ratelimit.Error](err)
 	switch {
-	case errors.As(err, &failure) && errors.Is(failure, ratelimit.ErrRateLimitExceeded):
+	case ok && errors.Is(failure, ratelimit.ErrRateLimitExceeded):
 		_ = grpc.SetTrailer(ctx, i.metadataOf(failure.Result))
 		return DenialError(ratelimit.NewDenial(nil, failure.Result))
 	case ratelimit.IsTemporary(err):
