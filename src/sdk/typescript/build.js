@@ -1,5 +1,7 @@
 // Compiles src/ twice: to ES modules in dist/, and to CommonJS in dist/cjs/. The arguments are passed
 // to the first compilation, which also checks the types.
+//
+// Node can `require` an ES module, but Jest cannot unless it is configured to.
 
 import { execSync } from "node:child_process";
 import { readFileSync, writeFileSync } from "node:fs";

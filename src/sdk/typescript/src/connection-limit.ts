@@ -3,10 +3,7 @@ import { closedError, UnavailableError } from "./errors.js";
 import { abortable, timeoutWithGrace } from "./timers.js";
 import { MAX_CONNECTIONS, timeoutError } from "./transport.js";
 
-interface QueuedRequest {
-  resolve(): void;
-  reject(error: unknown): void;
-}
+type QueuedRequest = PromiseWithResolvers<void>;
 
 /** Bounds the requests in flight to one endpoint, and thus its connections. The others queue. */
 export class ConnectionLimit {
@@ -30,10 +27,7 @@ export class ConnectionLimit {
   async acquire(timeoutMs: number, isUrgent = false, signal?: AbortSignal): Promise<boolean> {
     const queue = isUrgent ? this.#urgent : this.#ordinary;
     const servedAtStart = this.#served;
-    let request!: QueuedRequest;
-    const turn = new Promise<void>((resolve, reject) => {
-      request = { resolve, reject };
-    });
+    const request = Promise.withResolvers<void>();
     queue.add(request);
 
     let servedBefore = servedAtStart;
@@ -45,7 +39,7 @@ export class ConnectionLimit {
     };
     let cancelTimeout = timeoutWithGrace(timeoutMs, expire);
     try {
-      await abortable(turn, signal);
+      await abortable(request.promise, signal);
       return this.#served > servedAtStart;
     } catch (error) {
       const hasConnection = !queue.delete(request);

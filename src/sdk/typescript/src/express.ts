@@ -67,7 +67,7 @@ export function rateLimit(
   const evaluate = createEvaluator(limiter, rules, options, (key, req) => key === req.ip);
   const { onRejected = sendMessage } = options;
   return async (req, res, next) => {
-    // A response that is pipelined behind another one is not told of a hang-up, but its socket is.
+    // At a hang-up, the socket is destroyed a moment before the response is closed.
     const { socket } = req;
     const isOpen = () => !res.closed && !socket?.destroyed;
     let verdict: Verdict | undefined;

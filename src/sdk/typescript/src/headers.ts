@@ -38,7 +38,7 @@ export function validateStyle(name: string, style: HeaderStyle): void {
 }
 
 function xRateLimitHeaders(quotas: Quota[]): Record<string, string> {
-  const decision = [...quotas].sort(compareSlack)[0]?.decision;
+  const decision = quotas.toSorted(compareSlack)[0]?.decision;
   if (!decision) return {};
   return {
     "X-RateLimit-Limit": String(decision.limit),

@@ -26,7 +26,7 @@ export class Exchange {
 
   #isBodyWanted(): boolean {
     const { req, env } = this.#context;
-    // On Node, the signal does not abort for a request that is pipelined behind another one.
+    // With @hono/node-server 1, a signal that is first read after the hang-up never aborts.
     const hasHungUp = req.raw.signal.aborted || env?.incoming?.socket?.destroyed;
     // Outer middleware may have begun to read the body, and then sent another response.
     const isReplaced = env?.outgoing?.writableEnded;

@@ -25,10 +25,7 @@ const admin = new Client({ endpoints, token, ...PATIENT, ...SILENT });
 
 /** A moment that a handler waits for, and that the test brings about. */
 function gate() {
-  let open = () => {};
-  const opened = new Promise<void>((resolve) => {
-    open = resolve;
-  });
+  const { promise: opened, resolve: open } = Promise.withResolvers<void>();
   return { open, opened };
 }
 
@@ -137,24 +134,6 @@ interface Ending {
 /** The styles whose response begins before their work. */
 const STREAMS = /write|pipeline|stream/i;
 
-/** Whether Node tells a response that is pipelined behind another of a hang-up. Node 24 does. */
-async function isQueuedResponseClosed(): Promise<boolean> {
-  const server = http.createServer().listen(0, "127.0.0.1");
-  await once(server, "listening");
-  const responses: http.ServerResponse[] = [];
-  server.on("request", (_request, response) => responses.push(response));
-  const socket = net.connect((server.address() as net.AddressInfo).port, "127.0.0.1");
-  socket.write("GET / HTTP/1.1\r\nHost: test\r\n\r\n".repeat(2));
-  await until(() => responses.length === 2);
-  socket.destroy();
-  await until(() => responses[0]?.closed === true);
-  await once(server.close(), "close");
-  await sleep(1);
-  return responses[1]?.closed === true;
-}
-
-const CLOSES_QUEUED_RESPONSES = await isQueuedResponseClosed();
-
 const HANG_UP_WITHOUT_RESPONSE: Ending = {
   hangsUp: true,
   result: "give up",
@@ -175,9 +154,7 @@ const ENDINGS: Record<string, Ending> = {
   "a hang-up and no response": HANG_UP_WITHOUT_RESPONSE,
   "a hang-up behind another request": {
     requests: ["GET /stuck", "GET /"],
-    ...(CLOSES_QUEUED_RESPONSES
-      ? HANG_UP_WITHOUT_RESPONSE
-      : { hangsUp: true, result: "give up", expires: /Express/ }),
+    ...HANG_UP_WITHOUT_RESPONSE,
   },
 };
 
@@ -230,8 +207,7 @@ describe("the permit comes back", { concurrency: true }, () => {
       const hangUp = await call(t, app, requests);
       await until(() => permits.sent.renewals > 0);
       await hangUp();
-      const isReported = requests.length === 1 || CLOSES_QUEUED_RESPONSES;
-      await (isReported ? permits.untilReleased() : permits.untilExpired());
+      await permits.untilReleased();
     });
   }
 

@@ -22,6 +22,7 @@ import { ipKeyGenerator, rateLimit } from "express-rate-limit";
 import fastify, { type FastifyRequest } from "fastify";
 import { type Context, Hono } from "hono";
 import { etag } from "hono/etag";
+import { mount } from "hono/mount";
 import { listen, PACKAGE, PATIENT, SILENT, startCluster } from "./support.js";
 
 const cluster = await startCluster();
@@ -97,7 +98,7 @@ const honoSite: Site = async (limit) => {
     .get("/", (c) => c.text("home"))
     .get("/bug", fail)
     .get("/reserve", async (c) => c.json(await reserveBlocked()))
-    .mount("/v1", new Hono().get("/", (c) => c.text("mounted")).fetch)
+    .all("/v1/*", mount(new Hono().get("/", (c) => c.text("mounted")).fetch))
     .use(serveStatic({ root: relative(".", PACKAGE) || "." }))
     .notFound((c) => c.text("our page", 404))
     .onError((_error, c) => c.text("our page", 500));

@@ -107,7 +107,7 @@ async function freshClone(): Promise<string> {
 
 /** Runs a page's commands with pinned versions, and returns the directory in which they end. */
 async function install(commands: string, cwd: string): Promise<string> {
-  const versions = { ...require("../package.json").devDependencies, tsx: "4.23.16" };
+  const versions = { ...require("../package.json").devDependencies, tsx: "4.23.18" };
   const script = commands.replace(/(?<= )\S+/g, (word) =>
     word in versions ? `${word}@${versions[word]}` : word,
   );
@@ -318,7 +318,7 @@ async function compileExamples(): Promise<string[]> {
     await writeFile(path, example);
     sources.push(path);
   }
-  const options = ["--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2022"];
+  const options = ["--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2024"];
   const tsc = [require.resolve("typescript/bin/tsc"), ...options, ...sources];
   await run("node", tsc, { cwd: PACKAGE }).catch((error) => assert.fail(error.stdout));
   return sources.map((path) => path.replace(/ts$/, "js"));

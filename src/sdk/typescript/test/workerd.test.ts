@@ -1,5 +1,4 @@
 import assert from "node:assert/strict";
-import type { Readable } from "node:stream";
 import { after, type TestContext, test } from "node:test";
 import { Client } from "distributed-rate-limiter";
 import { build } from "esbuild";
@@ -23,18 +22,26 @@ const { outputFiles } = await build({
 async function startWorker(t: TestContext, setup?: string) {
   const { endpoints, proxy } = await post(cluster.control, { setup });
   const worker = new Miniflare({
-    modules: [{ type: "ESModule", path: "worker.js", contents: outputFiles[0]?.text }],
-    compatibilityDate: "2025-09-01",
-    compatibilityFlags: ["enable_request_signal"],
-    bindings: { RATELIMIT_ENDPOINTS: endpoints.join() },
+    workers: [
+      {
+        config: {
+          name: "worker",
+          compatibilityDate: "2025-09-01",
+          compatibilityFlags: ["enable_request_signal"],
+          manifest: {
+            mainModule: "worker.js",
+            modules: { "worker.js": { type: "esm", contents: outputFiles[0]?.text ?? "" } },
+          },
+          env: { RATELIMIT_ENDPOINTS: { type: "text", value: endpoints.join() } },
+        },
+        // Lets a test hang up on workerd itself, and not on Miniflare's proxy.
+        dev: { unsafeDirectSockets: [{ host: "127.0.0.1", port: 0 }] },
+      },
+    ],
     cf: false,
-    // Lets a test hang up on workerd itself, and not on Miniflare's proxy.
-    unsafeDirectSockets: [{ host: "127.0.0.1", port: 0 }],
+    enableDevRegistry: false,
     // workerd prints a stack trace for each failed connection.
-    handleRuntimeStdio(stdout: Readable, stderr: Readable) {
-      stdout.resume();
-      stderr.resume();
-    },
+    handleStructuredLogs() {},
   });
   t.after(() => worker.dispose());
   const get = async (path: string) => {
