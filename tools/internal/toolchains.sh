@@ -3,7 +3,7 @@
 #
 # If a toolchain is missing, it is installed into target/ from conda-forge where micromamba, mamba
 # or conda is available, and otherwise from Debian, which must then be version 13 or newer.
-# Python always comes from Debian.
+# Python always comes from Debian, and Node.js never does, because Debian's is too old.
 
 install_from_debian() {
   sudo=
@@ -12,7 +12,7 @@ install_from_debian() {
   DEBIAN_FRONTEND=noninteractive $sudo apt-get install -y -qq -o Acquire::Retries=5 --no-install-recommends "$@" >/dev/null
 }
 
-# require PROGRAM CONDA_PACKAGE DEBIAN_PACKAGE
+# require PROGRAM CONDA_PACKAGE [DEBIAN_PACKAGE]
 require() {
   prefix=$PWD/target/toolchains/${2%=*}
   PATH=$PATH:$prefix/bin
@@ -20,8 +20,11 @@ require() {
     return
   elif conda=$(command -v micromamba || command -v mamba || command -v conda); then
     "$conda" create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$2" >/dev/null
-  else
+  elif [ $# -eq 3 ]; then
     install_from_debian "$3"
+  else
+    echo "$0: $1 is missing; install $2, or micromamba so that it is installed for you" >&2
+    return 1
   fi
 }
 
@@ -30,9 +33,19 @@ require_python() {
 }
 
 require_node() {
-  require npm nodejs=22 npm
+  require npm nodejs=26 || return
+  if [ "$(node --print 'parseInt(process.versions.node)')" -lt 26 ]; then
+    echo "$0: $(command -v node) is Node.js $(node --version); put version 26 or newer on the PATH" >&2
+    return 1
+  fi
 }
 
+# An older Go downloads the version that go.mod requires.
 require_go() {
-  require go go=1.26 golang-go
+  require go go golang-go
+}
+
+require_java() {
+  require javac openjdk=25 openjdk-25-jdk-headless
+  require mvn maven maven
 }
