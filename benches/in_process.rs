@@ -13,7 +13,7 @@ use distributed_rate_limiter::policy::{Limit, Policy, PolicySet};
 use distributed_rate_limiter::{Limiter, LimiterOptions};
 use governor::{DefaultKeyedRateLimiter, Quota};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::runtime::Runtime;
 
 const KEYS: usize = 1_000_000;

@@ -22,7 +22,7 @@ jobs:
     timeout-minutes: 90
     container: &container
       # An exact version, because warnings are errors and a new Rust release adds lints.
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The scripts install Debian packages, and some tests mount disks and create namespaces.
       # One sets a CPU quota, which needs the controllers of the host's root cgroup.
       options: --privileged --init --cgroupns=host
@@ -36,17 +36,6 @@ jobs:
           shared-key: tests
           save-if: ${{ github.event_name == 'push' && github.ref == 'refs/heads/main' }}
       - run: .ci/run
-
-  # The oldest Rust that Cargo.toml promises.
-  msrv:
-    runs-on: ubuntu-latest
-    timeout-minutes: 30
-    container: *container
-    steps:
-      - uses: actions/checkout@v4
-        with: {persist-credentials: false}
-      - uses: mamba-org/setup-micromamba@v2
-      - run: .ci/run --slow msrv
 
   # The README's command, whose build is less optimised than that of the other jobs.
   quick:
@@ -106,7 +95,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [cluster, simulation, third-party, ways-in, manual, mutations, model, chaos, backup, throttled-join, keys, overload, seeds, scale, fuzz, otlp, client, msrv, nextjs, java, lowest-versions, release, upgrade, systemd, sdk-runtimes, container, kubernetes, power-cut, arm64, macos, soak, rehearsal, litellm]
+        stage: [cluster, simulation, third-party, ways-in, manual, mutations, model, chaos, backup, throttled-join, keys, overload, seeds, scale, fuzz, otlp, client, nextjs, java, lowest-versions, release, upgrade, systemd, go-race, container, kubernetes, power-cut, arm64, macos, soak, rehearsal, litellm]
     runs-on: ubuntu-latest
     # Some stages run tools/build-release, which compiles everything twice.
     timeout-minutes: 150

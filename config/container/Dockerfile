@@ -15,7 +15,7 @@
 # Arguments after the image name go to `ratelimitd`. The nodes of a cluster run `serve`, as in
 # config/compose.yaml.
 
-FROM rust:1.95.0-bookworm AS toolchain
+FROM rust:1.100.1-bookworm AS toolchain
 WORKDIR /src
 ENV RATELIMIT_COMPILE_ROCKSDB=1
 RUN apt-get update && apt-get install -y --no-install-recommends jq patchelf

@@ -389,7 +389,7 @@ impl Client {
     pub fn detach(&self, reservation: Reservation) -> String {
         let handle = api::detach(reservation);
         let key = self.driver.router().token_key();
-        key.map(|key| key.seal(&handle)).unwrap_or_default()
+        key.map_or_default(|key| key.seal(&handle))
     }
 
     /// Settles a [detached](Self::detach) reservation, with one actual cost per check. A repeat

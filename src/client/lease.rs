@@ -378,7 +378,7 @@ impl Lease {
         } else {
             let subtract = |left| (left >= cost).then(|| left - cost);
             self.left
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract)
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, subtract)
                 .ok()?
         };
         u64::try_from(before - cost).ok()

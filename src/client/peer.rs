@@ -97,7 +97,7 @@ impl ForwardBudget {
         let checks = checks.min(self.max_checks.div_ceil(4));
         let add = |pending| has_room(pending, self.max_checks, load).then_some(pending + checks);
         self.checks
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, add)
             .ok()?;
         self.room.notify_one();
         Some(ForwardPermit {

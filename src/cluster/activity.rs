@@ -11,7 +11,7 @@ use ratelimit_core::types::MonoTime;
 
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-const MAX_AGE: Duration = Duration::from_secs(15 * 60);
+const MAX_AGE: Duration = Duration::from_mins(15);
 
 /// The most policies in the latest sample, from which the current rates are taken.
 const MAX_POLICIES: usize = 256;

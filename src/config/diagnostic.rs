@@ -204,7 +204,7 @@ pub(super) fn summarize<T>(result: Result<Validated<T>, ConfigError>) -> Vec<Str
     let format = |d: Diagnostic| {
         let origin = d.location.map(|at| format!("{}:{}", at.line, at.column));
         let origin = origin.unwrap_or(d.file);
-        let hint = d.hint.map(|hint| format!(" | {hint}")).unwrap_or_default();
+        let hint = d.hint.map_or_default(|hint| format!(" | {hint}"));
         format!("{origin}: {}: {}{hint}", d.severity, d.message)
     };
     diagnostics.into_iter().map(format).collect()

@@ -204,7 +204,7 @@ mod tests {
         let at = SlotTime::from_ms(5);
         let tag = RefundTag([7; 4]);
         let grant = Some(Grant { at, cost: 1, tag });
-        let bytes = postcard::to_stdvec(&Decision { grant, ..decision }).unwrap();
+        let bytes = postcard::to_vec(&Decision { grant, ..decision }).unwrap();
         assert_eq!(postcard::from_bytes(&bytes), Ok(decision));
     }
 }

@@ -315,11 +315,10 @@ impl Page {
         let visible = self.visible_columns(columns);
 
         let mut grid = comfy_table::Table::new();
-        grid.load_preset(presets::NOTHING);
+        grid.load_style(presets::NOTHING);
         grid.set_header(visible.iter().map(|&index| &columns[index].header));
-        for row in 0..table.rows.len() {
-            grid.add_row(visible.iter().map(|&index| &columns[index].cells[row]));
-        }
+        let cells_of = |row: usize| visible.iter().map(move |&index| &columns[index].cells[row]);
+        grid.add_rows((0..table.rows.len()).map(cells_of));
         for (&index, column) in visible.iter().zip(grid.column_iter_mut()) {
             column
                 .set_padding((0, COLUMN_GAP))

@@ -219,7 +219,7 @@ impl PendingDecision {
     }
 
     /// The commits that `decisions` wait for.
-    pub fn barriers(decisions: &[Self]) -> SmallVec<[CommitBarrier; 4]> {
+    pub fn barriers(decisions: &[Self]) -> SmallVec<CommitBarrier, 4> {
         let mut barriers = SmallVec::with_capacity(decisions.len());
         barriers.extend(decisions.iter().filter_map(|pending| pending.barrier));
         barriers
@@ -342,7 +342,7 @@ impl PendingDecision {
 pub struct PendingResponse {
     pub(crate) body: ResponseBody,
     /// A listing has one for each slot that it has read. Other commands have at most one.
-    barriers: SmallVec<[CommitBarrier; 1]>,
+    barriers: SmallVec<CommitBarrier, 1>,
 }
 
 impl PendingResponse {

@@ -20,7 +20,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::Parser;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use ratelimit_config::parse_duration;
 use ratelimit_engine::clock::mono_now;
 use ratelimit_sim::{Coverage, Outcome, Plan};

@@ -206,7 +206,7 @@ pub(crate) fn run(
     let mut faults = faults.to_vec();
     if faults.is_empty() {
         let all = Fault::value_variants().iter().copied();
-        faults = all.choose_multiple(&mut rand::rng(), random_range(3..=10));
+        faults = all.sample(&mut rand::rng(), random_range(3..=10));
         if faults.contains(&Fault::Upgrade) {
             faults.extend([Fault::Rollback, Fault::Finalize]);
         }
@@ -678,7 +678,7 @@ impl<'a> Nemesis<'a> {
 
         // Identifiers are never reused, so the newest machine stays.
         machines.pop();
-        for id in machines.into_iter().choose_multiple(&mut rand::rng(), 2) {
+        for id in machines.into_iter().sample(&mut rand::rng(), 2) {
             self.lost_nodes.extend(self.world.node_id(id));
             self.world.destroy(id);
         }
@@ -764,10 +764,7 @@ impl<'a> Nemesis<'a> {
         self.lost_nodes.push(node);
 
         let count = random_range(1..others.len());
-        let unaware = others
-            .iter()
-            .copied()
-            .choose_multiple(&mut rand::rng(), count);
+        let unaware = others.iter().copied().sample(&mut rand::rng(), count);
         for &id in &unaware {
             self.world.crash(id, Crash::Kill);
         }

@@ -43,11 +43,11 @@ use crate::revoke;
 use crate::tls::Credentials;
 
 /// A CA is valid for ten years, since replacing it means updating every machine.
-pub const CA_VALIDITY: Duration = Duration::from_secs(3652 * 86_400);
+pub const CA_VALIDITY: Duration = Duration::from_hours(3652 * 24);
 
 /// By default, a certificate is valid for 824 days. Apple's platforms refuse more than 825, and
 /// that includes the hour by which certificates are backdated.
-pub const CERT_VALIDITY: Duration = Duration::from_secs(824 * 86_400);
+pub const CERT_VALIDITY: Duration = Duration::from_hours(824 * 24);
 
 /// The maximum length of the name in a certificate, in bytes (RFC 5280, `ub-common-name`).
 pub const MAX_NAME_BYTES: usize = ratelimit_core::types::MAX_NAME_BYTES;
@@ -57,6 +57,7 @@ const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// 2026-01-01 as Unix time. A clock that shows an earlier date has not been set, and a certificate
 /// issued by it could be expired from the start.
+#[expect(clippy::duration_suboptimal_units, reason = "it is a Unix time")]
 const MIN_PLAUSIBLE_TIME: Duration = Duration::from_secs(1_767_225_600);
 
 /// The subdirectory with a copy of each certificate that a CA has issued.

@@ -32,7 +32,7 @@ RELEASE = SCRATCH / "docker/release"
 
 CARGO_STAND_IN = """#!/bin/sh
 case $* in
-  --version) echo cargo 1.95.0 ;;
+  --version) echo cargo 1.100.1 ;;
   build*"--profile dev "*) mkdir -p target/debug && cp /prebuilt/* target/debug ;;
   build*"--profile dist "*) mkdir -p target/dist && cp /prebuilt/* target/dist ;;
 esac

@@ -1,5 +1,4 @@
 #![doc = include_str!("README.md")]
-#![expect(clippy::panic, reason = "a mismatch fails the test")]
 
 mod coverage;
 mod description;
@@ -176,7 +175,7 @@ impl SerdeFormats {
         decode: fn(&'static [u8]) -> Option<T>,
     ) -> T {
         let context = format!("{}, {}", vector.file.display(), vector.meaning);
-        let encode = |value: &T| postcard::to_stdvec(value).expect(&context);
+        let encode = |value: &T| postcard::to_vec(value).expect(&context);
 
         // Some messages borrow from their input, which is therefore leaked.
         let json: Box<Value> = serde_json::from_str(&vector.meaning).expect(&context);

@@ -136,7 +136,7 @@ async fn assert_quarantined(sandbox: &Sandbox) {
     );
     let client = client(sandbox, node).await;
     for decision in check_all_keys(&client, "api").await {
-        assert!(decision.unwrap_err() > Duration::from_secs(3000));
+        assert!(decision.unwrap_err() > Duration::from_mins(50));
     }
     let open = client.check("open", "any").await.unwrap();
     assert!(open.allowed && open.is_degraded(), "{open:?}");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distributed_rate_limiter::policy::Limit;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::runtime::Runtime;
 

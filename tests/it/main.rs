@@ -1,9 +1,4 @@
 //! End-to-end tests that run the real binaries.
-#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
-#![expect(
-    clippy::print_stdout,
-    reason = "seeds and logs are shown when a test fails"
-)]
 
 mod audit;
 mod certificates;

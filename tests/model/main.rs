@@ -13,7 +13,6 @@
 //!
 //! Not modelled: other replica counts, replica set changes, refunds, clocks, damaged acceptor state
 //! and removed nodes. The simulator covers most of these, but only samples the possible orders.
-#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 mod faults;
 mod forwarding;

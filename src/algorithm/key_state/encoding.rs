@@ -124,7 +124,7 @@ fn read_windows(
     }
     let mut layout = WindowLayout::default();
     // A typical delta has one or two buckets for each limit, which need no allocation.
-    let mut lists: [SmallVec<[Bucket; 2]>; MAX_LIMITS] = Default::default();
+    let mut lists: [SmallVec<Bucket, 2>; MAX_LIMITS] = Default::default();
     for list in &mut lists[..limit_count] {
         let spec = read_spec(reader)?;
         layout.push(spec);

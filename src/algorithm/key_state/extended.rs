@@ -679,7 +679,7 @@ impl ExtendedState {
     /// Appends the state in postcard's encoding.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let stored = StoredState::from(self);
-        *out = postcard::to_extend(&stored, std::mem::take(out)).expect("a vector grows as needed");
+        postcard::to_extend(&stored, out).expect("a vector grows as needed");
     }
 
     pub(super) fn decode(reader: &mut ByteReader<'_>) -> Result<Self, MalformedBytes> {

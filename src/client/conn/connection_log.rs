@@ -133,7 +133,7 @@ mod tests {
         let mut log = ConnectionLog::default();
         let expected = [0, 10, 30, 70, 150, 310, 630, 1230, 1830, 2430];
         assert_eq!(warnings(&mut log, 0..3000, |_| ""), expected);
-        log.restored(Duration::from_secs(3000), ADDRESS);
+        log.restored(Duration::from_mins(50), ADDRESS);
         assert_eq!(warnings(&mut log, 4000..7000, |_| ""), expected);
     }
 

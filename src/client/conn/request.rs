@@ -28,7 +28,7 @@ pub(crate) fn encode_check<'b>(
     }
 }
 
-fn unencodable(error: &postcard::Error) -> Error {
+fn unencodable(error: &impl std::fmt::Display) -> Error {
     new_error::malformed(error.to_string()).into()
 }
 
@@ -49,7 +49,7 @@ impl EncodedRequest {
         let wait = body
             .as_wait()
             .map(|(waiter, _)| Duration::from_millis(waiter.wait_ms.into()));
-        let body = postcard::to_stdvec(body).map_err(|error| unencodable(&error))?;
+        let body = postcard::to_vec(body).map_err(|error| unencodable(&error))?;
         // The node would close the stream, and with it the requests of other callers.
         if body.len() > MAX_BATCH_BYTES {
             let reason = format!("it is longer than {MAX_BATCH_BYTES} bytes");
@@ -171,7 +171,7 @@ mod tests {
             (false, RequestBody::Check(checks.to_vec())),
             (true, RequestBody::Peek(checks.to_vec())),
         ] {
-            let expected = postcard::to_stdvec(&body).unwrap();
+            let expected = postcard::to_vec(&body).unwrap();
             assert_eq!(encoded.to_request(peek).body(), expected);
         }
     }

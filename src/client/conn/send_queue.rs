@@ -264,7 +264,7 @@ fn write_frame(
     const PREFIX_BYTES: usize = size_of::<u32>();
     let start = out.len();
     out.extend_from_slice(&[0; PREFIX_BYTES]);
-    postcard::to_io(&(id, deadline_ms), &mut *out).expect("integers encode");
+    postcard::to_extend(&(id, deadline_ms), out).expect("integers encode");
     write_body(out);
 
     // Fill in the prefix, now that the length is known.

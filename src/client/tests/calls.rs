@@ -323,7 +323,7 @@ async fn a_reservation_is_settled_or_cancelled_by_its_id() {
     let node = FakeNode::start();
     let (client, mut stream) = node.connected(node.client()).await;
     let calls = async {
-        let ttl = Duration::from_secs(900);
+        let ttl = Duration::from_mins(15);
         let settled = client.reserve("api", "user", 10).ttl(ttl).await.unwrap();
         assert!(settled.decision.allowed);
         settled.reservation.settle(3).await.unwrap();

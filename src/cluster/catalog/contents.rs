@@ -370,5 +370,5 @@ impl Catalog {
 
 /// Adds no checksum or format version, because rows, metadata and connections have their own.
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("a vector grows as needed")
+    postcard::to_vec(value).expect("a vector grows as needed")
 }

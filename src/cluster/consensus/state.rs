@@ -205,7 +205,9 @@ impl AcceptorState {
 
     /// Encodes the state for storage.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![FORMAT]).expect("a vector grows as needed")
+        let mut bytes = vec![FORMAT];
+        postcard::to_extend(self, &mut bytes).expect("a vector grows as needed");
+        bytes
     }
 
     /// Decodes the output of [`AcceptorState::encode`].

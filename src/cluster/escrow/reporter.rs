@@ -32,7 +32,7 @@ pub(super) async fn run(engine: Arc<Engine>, forwarder: Arc<Forwarder>) {
     let ledger = engine.escrow().ledger();
     // The ledger bounds these too.
     let mut requests = JoinSet::new();
-    for round in 0.. {
+    for round in 0..=u64::MAX {
         ledger.wait_until_in_use().await;
         sleep(INTERVAL).await;
         while requests.try_join_next().is_some() {}

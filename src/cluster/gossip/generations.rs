@@ -45,7 +45,7 @@ impl Generations {
     }
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        postcard::to_stdvec(&self.0).expect("a map of integers can be encoded")
+        postcard::to_vec(&self.0).expect("a map of integers can be encoded")
     }
 
     /// Decodes the output of [`Self::to_bytes`], or returns `None` if it is malformed.

@@ -127,7 +127,7 @@ mod tests {
 
         let mut received = RosterHistory::default();
         for part in history.split() {
-            assert!(postcard::to_stdvec(&part).unwrap().len() < MAX_FRAME_BYTES);
+            assert!(postcard::to_vec(&part).unwrap().len() < MAX_FRAME_BYTES);
             received.merge(&part);
         }
         assert_eq!(received, history);

@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn identities_match_the_golden_vector_and_invalid_addresses_are_rejected() {
-        let bytes = postcard::to_stdvec(&identity("a:1", 2, 3)).unwrap();
+        let bytes = postcard::to_vec(&identity("a:1", 2, 3)).unwrap();
         assert_eq!(bytes, [0xac, 0x02, 3, b'a', b':', b'1', 2, 3]);
         let decoded: MemberId = postcard::from_bytes(&bytes).unwrap();
         assert_eq!(decoded, identity("a:1", 2, 3));

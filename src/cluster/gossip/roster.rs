@@ -349,7 +349,9 @@ impl Roster {
             entries: self.entries().cloned().collect(),
             history: self.history.clone(),
         };
-        postcard::to_extend(&stored, vec![FORMAT]).expect("a vector grows as needed")
+        let mut bytes = vec![FORMAT];
+        postcard::to_extend(&stored, &mut bytes).expect("a vector grows as needed");
+        bytes
     }
 
     /// Decodes the output of [`Roster::to_bytes`], or returns `None` if it is malformed.

@@ -45,7 +45,7 @@ pub enum Obstacle {
 impl Obstacle {
     /// Returns why it is not yet safe to stop `candidate`, according to the node that reports `ring`.
     pub fn find(ring: &RingStatus, candidate: Candidate) -> Option<Self> {
-        let status = ring.own_entry().map(|own| own.status).unwrap_or_default();
+        let status = ring.own_entry().map_or_default(|own| own.status);
         let held = ring.replicas.as_ref().map_or(0, |replicas| replicas.held);
         let has_drained = status.is_draining() && held == 0 && ring.owned() == 0;
         if has_drained {
@@ -126,9 +126,7 @@ fn slots_that_need(candidate: Candidate, replicas: &RingReplicas) -> u64 {
 fn pending_hand_offs(ring: &RingStatus, candidate: Candidate) -> u64 {
     let is_candidate = |node| candidate == Candidate::Node(node);
     let is_evacuated = |node| {
-        let status = find_member(ring, node)
-            .map(|member| member.status)
-            .unwrap_or_default();
+        let status = find_member(ring, node).map_or_default(|member| member.status);
         is_candidate(node) && (!status.may_own_slots() || status.unfit_reason().is_some())
     };
     let moves = SlotAssignment::from_ring(ring).moves();

@@ -161,7 +161,7 @@ impl<'a> NodeSummary<'a> {
             id,
             address: address.cloned().unwrap_or_default(),
             state: entry.map(|entry| entry.state),
-            status: entry.map(|entry| entry.status).unwrap_or_default(),
+            status: entry.map_or_default(|entry| entry.status),
             boots: entry.map_or(0, |entry| entry.boot_counter),
             weight: entry.map_or(0, |entry| entry.weight),
             policies: entry.and_then(|entry| entry.policy_hash).map(PolicyHash),

@@ -75,7 +75,7 @@ impl Waiter {
 
         let arrived_at = clock::mono_now();
         Ok(Self {
-            original: postcard::to_allocvec(request).expect("a request can be encoded"),
+            original: postcard::to_vec(request).expect("a request can be encoded"),
             context,
             arrived_at,
             waited_here: Duration::ZERO,

@@ -39,7 +39,7 @@ impl TokenKey {
     }
 
     pub fn seal(&self, reservation: &ReservationHandle) -> String {
-        let mut text = postcard::to_stdvec(reservation).expect("a vector grows as needed");
+        let mut text = postcard::to_vec(reservation).expect("a vector grows as needed");
         let digest = hmac::sign(&self.nonces, &text);
         let nonce: [u8; NONCE_LEN] = *digest.as_ref().first_chunk().expect("a digest is longer");
         self.cipher

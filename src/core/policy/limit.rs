@@ -34,7 +34,7 @@ const MAX_EXACT_PERMITS: u64 = 64;
 pub const MAX_CONCURRENT: u64 = 16_384;
 
 /// The longest time to live of a reservation: one day.
-pub const MAX_RESERVATION_TTL: Duration = Duration::from_secs(24 * 3600);
+pub const MAX_RESERVATION_TTL: Duration = Duration::from_hours(24);
 
 /// One limit on a key's requests.
 ///

@@ -47,7 +47,7 @@ pub fn override_tag(value: &KeyOverride, now: SlotTime) -> u64 {
         expires_in_ms: time_left_ms.map(|ms| now.plus_ms(ms).as_ms()),
         ..value.clone()
     };
-    xxh3_64(&postcard::to_stdvec(&timeless).expect("an override can be encoded"))
+    xxh3_64(&postcard::to_vec(&timeless).expect("an override can be encoded"))
 }
 
 #[cfg(test)]

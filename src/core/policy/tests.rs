@@ -251,7 +251,7 @@ fn constructors_agree_with_the_text_form() {
     assert!(matches!(no_permits, Err(LimitError::Permits { .. })));
     for window in [
         Duration::ZERO,
-        Duration::from_secs(367 * 86_400),
+        Duration::from_hours(367 * 24),
         Duration::MAX,
     ] {
         let result = Limit::new(1, window);

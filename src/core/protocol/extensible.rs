@@ -36,11 +36,16 @@
 //! Insert the new variant just before `Unknown`. It must have no fields, because an older reader
 //! could not skip them. Put any details into a new field of the status.
 
+use std::convert::Infallible;
 use std::marker::PhantomData;
 
-use postcard::Error;
-use serde::de::{DeserializeSeed, EnumAccess, IntoDeserializer, SeqAccess, VariantAccess, Visitor};
+use postcard::{DeserializerError, UnexpectedEnd};
+use serde::de::value::U32Deserializer;
+use serde::de::{DeserializeSeed, EnumAccess, SeqAccess, VariantAccess, Visitor};
 use serde::{Deserializer, Serialize, Serializer, ser};
+
+/// Why `postcard` cannot decode a slice of bytes.
+pub type DecodeError = DeserializerError<UnexpectedEnd, Infallible>;
 
 /// A value up to this size, such as a decision, is encoded without allocating.
 const STACK_BUFFER_BYTES: usize = 128;
@@ -85,7 +90,7 @@ macro_rules! extensible {
                     }
                     let bytes = <&[u8]>::deserialize(deserializer)?;
                     Self::deserialize(Reader::new(bytes))
-                        $(.or(Ok::<_, ::postcard::Error>($unreadable)))?
+                        $(.or(Ok::<_, $crate::protocol::extensible::DecodeError>($unreadable)))?
                         .map_err(D::Error::custom)
                 }
             }
@@ -106,7 +111,7 @@ pub(crate) fn serialize_with_length<S: Serializer>(
     if let Ok(bytes) = postcard::to_slice(fields, &mut [0; STACK_BUFFER_BYTES]) {
         return serializer.serialize_bytes(bytes);
     }
-    let bytes = postcard::to_stdvec(fields).map_err(ser::Error::custom)?;
+    let bytes = postcard::to_vec(fields).map_err(ser::Error::custom)?;
     serializer.serialize_bytes(&bytes)
 }
 
@@ -123,7 +128,7 @@ impl<'de> Reader<'de> {
     }
 
     #[inline]
-    fn read<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, Error> {
+    fn read<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, DecodeError> {
         let mut deserializer = postcard::Deserializer::from_bytes(self.rest);
         let value = seed.deserialize(&mut deserializer)?;
         self.rest = deserializer.finalize()?;
@@ -132,7 +137,7 @@ impl<'de> Reader<'de> {
 }
 
 impl<'de> Deserializer<'de> for Reader<'de> {
-    type Error = Error;
+    type Error = DecodeError;
 
     #[inline]
     fn deserialize_struct<V: Visitor<'de>>(
@@ -140,7 +145,7 @@ impl<'de> Deserializer<'de> for Reader<'de> {
         _name: &'static str,
         _fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, DecodeError> {
         visitor.visit_seq(self)
     }
 
@@ -150,17 +155,17 @@ impl<'de> Deserializer<'de> for Reader<'de> {
         _name: &'static str,
         _variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, DecodeError> {
         visitor.visit_enum(self)
     }
 
     /// Called if a frame's outermost type uses `extensible!`, and so is encoded as a byte string.
-    fn deserialize_bytes<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_bytes<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, DecodeError> {
         visitor.visit_borrowed_bytes(self.read(PhantomData)?)
     }
 
-    fn deserialize_any<V: Visitor<'de>>(self, _visitor: V) -> Result<V::Value, Error> {
-        Err(Error::WontImplement)
+    fn deserialize_any<V: Visitor<'de>>(self, _visitor: V) -> Result<V::Value, DecodeError> {
+        Err(DecodeError::UnsupportedDeserAny)
     }
 
     fn is_human_readable(&self) -> bool {
@@ -174,14 +179,14 @@ impl<'de> Deserializer<'de> for Reader<'de> {
 }
 
 impl<'de> SeqAccess<'de> for Reader<'de> {
-    type Error = Error;
+    type Error = DecodeError;
 
     /// After `None`, the derived code uses the field's default, or fails if it has none.
     #[inline]
     fn next_element_seed<T: DeserializeSeed<'de>>(
         &mut self,
         seed: T,
-    ) -> Result<Option<T::Value>, Error> {
+    ) -> Result<Option<T::Value>, DecodeError> {
         if self.rest.is_empty() {
             return Ok(None);
         }
@@ -190,30 +195,40 @@ impl<'de> SeqAccess<'de> for Reader<'de> {
 }
 
 impl<'de> EnumAccess<'de> for Reader<'de> {
-    type Error = Error;
+    type Error = DecodeError;
     type Variant = Self;
 
     #[inline]
-    fn variant_seed<V: DeserializeSeed<'de>>(mut self, seed: V) -> Result<(V::Value, Self), Error> {
+    fn variant_seed<V: DeserializeSeed<'de>>(
+        mut self,
+        seed: V,
+    ) -> Result<(V::Value, Self), DecodeError> {
         let index: u32 = self.read(PhantomData)?;
-        let variant = seed.deserialize(index.into_deserializer())?;
+        let variant = seed.deserialize(U32Deserializer::<DecodeError>::new(index))?;
         Ok((variant, self))
     }
 }
 
 impl<'de> VariantAccess<'de> for Reader<'de> {
-    type Error = Error;
+    type Error = DecodeError;
 
-    fn unit_variant(self) -> Result<(), Error> {
+    fn unit_variant(self) -> Result<(), DecodeError> {
         Ok(())
     }
 
     #[inline]
-    fn newtype_variant_seed<T: DeserializeSeed<'de>>(mut self, seed: T) -> Result<T::Value, Error> {
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(
+        mut self,
+        seed: T,
+    ) -> Result<T::Value, DecodeError> {
         self.read(seed)
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, _len: usize, visitor: V) -> Result<V::Value, Error> {
+    fn tuple_variant<V: Visitor<'de>>(
+        self,
+        _len: usize,
+        visitor: V,
+    ) -> Result<V::Value, DecodeError> {
         visitor.visit_seq(self)
     }
 
@@ -222,7 +237,7 @@ impl<'de> VariantAccess<'de> for Reader<'de> {
         self,
         _fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Error> {
+    ) -> Result<V::Value, DecodeError> {
         visitor.visit_seq(self)
     }
 }
@@ -276,7 +291,7 @@ mod tests {
     extensible!(NewerEvent);
 
     fn encode(value: &impl Serialize) -> Vec<u8> {
-        postcard::to_stdvec(value).unwrap()
+        postcard::to_vec(value).unwrap()
     }
 
     proptest! {

@@ -2,10 +2,14 @@
 //!
 //! Invariant: memory is allocated only for bytes that have arrived, never for an announced length.
 
+use std::convert::Infallible;
+
 use postcard::ser_flavors::Flavor;
+use postcard::{BufferFull, SerializerError};
+use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
 
-use super::extensible::Reader;
+use super::extensible::{DecodeError, Reader};
 
 /// The default limit on a frame's body. It fits a full batch of checks with ordinary keys, and
 /// bounds the memory that a misbehaving client can tie up.
@@ -36,7 +40,7 @@ pub enum FrameError {
     TooLarge { max: usize },
     /// The body is not the expected message.
     #[error("frame cannot be decoded")]
-    Undecodable(#[source] postcard::Error),
+    Undecodable(#[source] DecodeError),
     #[error("frame has {bytes} trailing bytes")]
     Trailing { bytes: usize },
 }
@@ -61,12 +65,12 @@ pub fn encode_within(
     let max_len = body_start + max_body_bytes;
     if let Err(error) = postcard::serialize_with_flavor(message, BoundedVec { out, max_len }) {
         out.truncate(frame_start);
-        return Err(if error == postcard::Error::SerializeBufferFull {
+        return Err(if matches!(error, SerializerError::PushError(BufferFull)) {
             FrameError::TooLarge {
                 max: max_body_bytes,
             }
         } else {
-            FrameError::Undecodable(error)
+            FrameError::Undecodable(DecodeError::custom(error))
         });
     }
 
@@ -99,22 +103,24 @@ struct BoundedVec<'a> {
 
 impl Flavor for BoundedVec<'_> {
     type Output = ();
+    type PushError = BufferFull;
+    type FinalizeError = Infallible;
 
     #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), BufferFull> {
         self.try_extend(&[byte])
     }
 
     #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
         if self.out.len() + bytes.len() > self.max_len {
-            return Err(postcard::Error::SerializeBufferFull);
+            return Err(BufferFull);
         }
         self.out.extend_from_slice(bytes);
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<()> {
+    fn finalize(self) -> Result<(), Infallible> {
         Ok(())
     }
 }

@@ -196,7 +196,7 @@ pub fn cursor_at(position: StateId, slots: &SlotSet) -> Cursor {
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bytes = postcard::to_stdvec(self).map_err(|_| fmt::Error)?;
+        let mut bytes = postcard::to_vec(self).map_err(|_| fmt::Error)?;
         // A garbled cursor would silently skip slots.
         let checksum = xxhash_rust::xxh3::xxh3_64(&bytes);
         bytes.extend(checksum.to_le_bytes());

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 
-use rand_core::TryRng;
+use rand::TryRng;
 
 /// `SplitMix64` (Steele, Lea and Flood, 2014). Not cryptographically secure.
 #[derive(Debug, Clone)]

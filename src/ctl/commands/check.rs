@@ -124,9 +124,9 @@ impl CheckList {
         let invalid = |message: String| Err(CliError::message(Exit::Usage, message));
         let count = self.pairs.len() / 2;
         let costs = self.cost.len();
-        let pairs = self.pairs.chunks_exact(2);
+        let (pairs, unpaired) = self.pairs.as_chunks::<2>();
 
-        if let [policy] = pairs.remainder() {
+        if let [policy] = unpaired {
             return invalid(format!("policy {} has no key", escape(policy)));
         }
         if costs != 1 && costs != count {
@@ -140,13 +140,17 @@ impl CheckList {
         }
 
         // A single cost repeats for every key.
-        let checks = pairs.zip(self.cost.iter().cycle()).map(|(pair, &cost)| {
-            let check = Check::new(&pair[0], &pair[1]).cost(cost);
-            match &inline {
-                Some(limits) => check.limits(limits.clone()),
-                None => check,
-            }
-        });
+        let cycled_costs = self.cost.iter().cycle();
+        let checks = pairs
+            .iter()
+            .zip(cycled_costs)
+            .map(|([policy, key], &cost)| {
+                let check = Check::new(policy, key).cost(cost);
+                match &inline {
+                    Some(limits) => check.limits(limits.clone()),
+                    None => check,
+                }
+            });
         Ok(checks.collect())
     }
 }

@@ -157,7 +157,7 @@ impl Restore {
                 Record::Header(header) => self.create_store(&header)?,
                 Record::Part(part) => self.write_part(part)?,
                 Record::Policies(policies) => {
-                    let encoded = postcard::to_stdvec(&policies).expect("a vector grows as needed");
+                    let encoded = postcard::to_vec(&policies).expect("a vector grows as needed");
                     self.store().put_meta(POLICIES_KEY, &encoded)?;
                 }
                 Record::End { .. } => {}

@@ -110,8 +110,7 @@ pub(crate) fn boot_id() -> String {
         return host.boot_id();
     }
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
-        .map(|id| id.trim().to_owned())
-        .unwrap_or_default()
+        .map_or_default(|id| id.trim().to_owned())
 }
 
 /// Appends the time namespace's monotonic offset, if there is one, to `boot_id`. CRIU restores

@@ -50,7 +50,7 @@ struct Missing {
     unsent: Report,
     /// When the latest grant leaves its window, by the node's clock.
     lapses_at: SlotTime,
-    sent: SmallVec<[SentReport; 2]>,
+    sent: SmallVec<SentReport, 2>,
 }
 
 #[derive(Debug)]
@@ -109,7 +109,7 @@ impl Ledger {
     /// Locks the part of the ledger that has these keys.
     #[inline]
     pub(super) fn lock(&self, keys: impl Iterator<Item = StateId>) -> LockedLedger<'_> {
-        let mut indices: SmallVec<[usize; 4]> = keys.map(stripe_index).collect();
+        let mut indices: SmallVec<usize, 4> = keys.map(stripe_index).collect();
         // Always in the same order, so that two atomic checks cannot wait for each other.
         indices.sort_unstable();
         indices.dedup();
@@ -194,7 +194,7 @@ pub(super) struct NewGrant<'a> {
 
 /// Exclusive access to the missing permits of some keys. It is taken before any lock of the table.
 pub(super) struct LockedLedger<'a> {
-    stripes: SmallVec<[(usize, MutexGuard<'a, Stripe>); 1]>,
+    stripes: SmallVec<(usize, MutexGuard<'a, Stripe>), 1>,
     in_use: &'a Notify,
 }
 

@@ -124,7 +124,7 @@ impl Escrow {
 
         let mut ledger = self.ledger.lock(ids);
         let now = self.states.now();
-        let mut grants = SmallVec::<[_; 4]>::new();
+        let mut grants = SmallVec::<_, 4>::new();
         for check in checks {
             grants.push(self.decide(&mut ledger, check, now)?);
         }

@@ -171,7 +171,7 @@ impl Reserves {
         policies: &PolicyRegistry,
     ) -> Result<(), StorageFailed> {
         if held != state.held {
-            let bytes = postcard::to_stdvec(&held).expect("a vector grows as needed");
+            let bytes = postcard::to_vec(&held).expect("a vector grows as needed");
             self.states.put_meta(META_KEY, &bytes)?;
             publish(&held, policies);
             state.held = held;

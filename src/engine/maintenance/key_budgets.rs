@@ -91,9 +91,8 @@ impl BudgetUpdater {
     pub(crate) fn tick(&mut self, engine: &Engine, disk: Option<DiskUsage>) {
         let unsaved_keys = engine.table().unsaved_count();
         let monitor = engine.disk_space();
-        let room = disk
-            .map(|disk| monitor.update(disk, self.min_free_bytes, unsaved_keys))
-            .unwrap_or_default();
+        let room =
+            disk.map_or_default(|disk| monitor.update(disk, self.min_free_bytes, unsaved_keys));
 
         let policies = Arc::clone(&engine.policies().current());
         let has_max_keys = policies

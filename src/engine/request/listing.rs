@@ -59,7 +59,7 @@ struct PartialPage {
 
 impl PartialPage {
     fn push(&mut self, entry: ListEntry) {
-        self.bytes += postcard::to_stdvec(&entry).map_or(0, |encoded| encoded.len());
+        self.bytes += postcard::to_vec(&entry).map_or(0, |encoded| encoded.len());
         self.entries.push(entry);
     }
 

@@ -197,6 +197,7 @@ mod tests {
     /// A waker that takes the watch's lock when it is dropped.
     struct LocksOnDrop(Arc<CountingWatch>);
 
+    #[expect(clippy::manual_noop_waker, reason = "the test needs its destructor")]
     impl Wake for LocksOnDrop {
         fn wake(self: Arc<Self>) {}
     }

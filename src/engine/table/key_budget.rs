@@ -39,7 +39,7 @@ impl KeyBudget {
             admitted = self.require_room_beside(keys, max_keys);
             admitted.is_ok().then_some(keys + 1)
         };
-        self.keys.fetch_update(Relaxed, Relaxed, increment).ok();
+        self.keys.try_update(Relaxed, Relaxed, increment).ok();
         admitted
     }
 
@@ -72,7 +72,7 @@ impl KeyBudget {
     /// Keys that were admitted meanwhile stay added.
     pub(crate) fn correct(&self, estimated: u64, counted: u64) {
         let correct = |keys: u64| Some(keys.saturating_sub(estimated) + counted);
-        self.keys.fetch_update(Relaxed, Relaxed, correct).ok();
+        self.keys.try_update(Relaxed, Relaxed, correct).ok();
     }
 
     /// Lets the policy create `new_keys` more keys, or with `None` any number.

@@ -20,9 +20,6 @@ use crate::clock::boot_now_ms;
 /// The memory of one stripe's shadow counts. In all, that is room for about 100,000 keys.
 const BUDGET_BYTES: u64 = (64 << 20) / STRIPE_COUNT as u64;
 
-/// How many keys typically fit in [`BUDGET_BYTES`].
-const EXPECTED_KEYS: usize = 400;
-
 /// What the cache itself needs for a key, at most.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
@@ -77,9 +74,9 @@ impl ShadowCounts {
     /// Replaces the key's state. If the key has only changed its tier, then the limits that count
     /// as before keep their counts.
     pub(super) fn insert(&mut self, id: StateId, mut state: ShadowState) {
-        let states = self.states.get_or_insert_with(|| {
-            Box::new(Cache::with_weighter(EXPECTED_KEYS, BUDGET_BYTES, ByMemory))
-        });
+        let states = self
+            .states
+            .get_or_insert_with(|| Box::new(Cache::with_weighter(BUDGET_BYTES, ByMemory)));
         if let Some((_, old)) = states.remove(&id)
             && old.trial_started_ms == state.trial_started_ms
         {

@@ -23,7 +23,7 @@ policy.address.limit = "100/hour"
 policy.address.override = { attacker = "blocked", bot = "blocked", crawler = "blocked" }
 "#;
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 
 /// A grant waits for another thread to sync the data directory, so concurrent calls overlap.
 fn open(dir: &tempfile::TempDir) -> Limiter {

@@ -91,7 +91,7 @@ fn page(
         .list(&ListRequest { filter, cursor })
         .ok_or(WireError::Unavailable)?
         .body;
-    assert!(postcard::to_stdvec(&response).unwrap().len() < 52 << 10);
+    assert!(postcard::to_vec(&response).unwrap().len() < 52 << 10);
     let ResponseBody::Page { entries, next } = response.into_result()? else {
         panic!("not a page");
     };
@@ -378,7 +378,7 @@ async fn lost_counts_fail_a_listing_of_usage_even_if_no_name_is_left() {
 async fn an_automatic_block_is_listed_while_its_policy_has_block_for() {
     let (_, engine) = open(false);
     let mut blocking = policy_set(false);
-    blocking.policies.get_mut("plan").unwrap().block_for = Some(Duration::from_secs(86_400));
+    blocking.policies.get_mut("plan").unwrap().block_for = Some(Duration::from_hours(24));
     engine.activate_policies(&blocking).unwrap();
     engine.check_one("plan", "key", 10);
     engine.check_one("plan", "key", 1);

@@ -34,7 +34,7 @@ policy.paced.limit = "200/s burst 1"
 const KEY: &str = "key";
 const API: PolicyKey<'_> = PolicyKey::named("api", KEY);
 const HOUR: Duration = Duration::from_secs(3600);
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 
 type Answer = Result<WireDecision, WireError>;
 type Waiting<'a> = BoxFuture<'a, Answer>;

@@ -27,7 +27,7 @@ use crate::telemetry;
 /// How often a recovery is reported to systemd, and a running node's state is looked at.
 const STATE_INTERVAL: Duration = Duration::from_secs(1);
 
-const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(86_400);
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_hours(24);
 
 type LoadedPolicies = Result<Validated<PolicySet>, ConfigError>;
 

@@ -58,7 +58,7 @@ static LATENCY_BOUNDS_US: [u32; LATENCY_BUCKETS] = {
 /// The first bucket, and 35 for each power of ten.
 const LATENCY_BUCKETS: usize = 1 + 7 * 35;
 
-type PolicyName = SmallVec<[u8; 32]>;
+type PolicyName = SmallVec<u8, 32>;
 
 const STRIPES: usize = 16;
 
@@ -175,7 +175,7 @@ impl AddAssign<&Self> for Tally {
 /// The policies of a request's checks, as runs of `(name, checks)`. They outlive the buffer that
 /// the request borrows from. Empty if the request is not counted.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct CheckPolicies(SmallVec<[(PolicyName, usize); 1]>);
+pub(crate) struct CheckPolicies(SmallVec<(PolicyName, usize), 1>);
 
 impl CheckPolicies {
     #[inline]
@@ -188,7 +188,7 @@ impl CheckPolicies {
             };
             match policies.0.last_mut() {
                 Some((last, count)) if last.as_slice() == name => *count += 1,
-                _ => policies.0.push((PolicyName::from_slice(name), 1)),
+                _ => policies.0.push((PolicyName::from(name), 1)),
             }
         }
         policies
@@ -196,8 +196,8 @@ impl CheckPolicies {
 
     /// Stands for a request that counts as one check. Its `name` is empty if that is not known.
     pub(crate) fn single(name: &str) -> Self {
-        let name = PolicyName::from_slice(bounded(name));
-        Self(SmallVec::from_buf([(name, 1)]))
+        let name = PolicyName::from(bounded(name));
+        Self(SmallVec::from([(name, 1)]))
     }
 
     pub(crate) fn is_empty(&self) -> bool {

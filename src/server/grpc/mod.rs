@@ -141,7 +141,6 @@ struct Guard {
 
 impl Guard {
     /// Returns the request with its caller and a limited body, or the response that refuses it.
-    #[expect(clippy::result_large_err, reason = "a request is larger still")]
     fn admit(&self, mut request: Request) -> Result<Request, Response> {
         let authenticated = authenticate(&self.auth, &mut request);
         // Prevents cross-site request forgery. These routes accept a POST of any content type,

@@ -39,7 +39,7 @@ pub(crate) async fn serve_not_ready(
     reason: &str,
 ) -> Infallible {
     let Some(listener) = listener else {
-        return pending().await;
+        pending::<!>().await;
     };
     let reason: Arc<str> = reason.into();
     let mut connections = FuturesUnordered::new();

@@ -88,7 +88,7 @@ impl ResponseRenderer {
         views: impl Iterator<Item = DecisionView<'a, 'a>>,
         mut response: Response,
     ) -> Response {
-        let mut quotas = SmallVec::<[_; 4]>::new();
+        let mut quotas = SmallVec::<_, 4>::new();
         for view in views {
             quotas.extend(view.quotas());
         }

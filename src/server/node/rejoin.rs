@@ -165,7 +165,7 @@ fn damage_at_open(error: &OpenError) -> Option<String> {
     error.is_damage().then(|| match error {
         OpenError::FileMissing { name, .. } => format!("the file `{name}` is missing"),
         OpenError::MetaUnreadable { name, .. } => format!("meta value `{name}` is unreadable"),
-        _ => error.source().map(error_chain).unwrap_or_default(),
+        _ => error.source().map_or_default(error_chain),
     })
 }
 

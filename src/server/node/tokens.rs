@@ -66,7 +66,7 @@ impl Tokens {
     ) -> Result<Self, StartError> {
         let are_used = http.listen.or(http.probe_listen).or(resp.listen).is_some();
         let is_exposed = (http.is_public() || resp.is_public()) && !insecure;
-        let state = data_dir.map(AccessState::load).unwrap_or_default();
+        let state = data_dir.map_or_default(AccessState::load);
         let loaded = if are_used {
             read_tokens(http, &state, is_exposed)?
         } else {

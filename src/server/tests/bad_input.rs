@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use ratelimit_core::protocol::client::{Response, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, Hello, HelloResponse, VERSIONS};

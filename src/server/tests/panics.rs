@@ -47,7 +47,7 @@ const POLICIES: &str = r#"
 const REQUEST_POINTS: [FailPoint; 3] = [FailPoint::Parse, FailPoint::Await, FailPoint::Render];
 
 /// Long enough for a waiter of the policy `scarce` to join its queue.
-const WAIT: Duration = Duration::from_secs(24 * 3600);
+const WAIT: Duration = Duration::from_hours(24);
 
 /// The log of the child process, in its working directory.
 const LOG_FILE: &str = "log";

@@ -121,7 +121,7 @@ pub(crate) fn run(nodes: u8, has_zones: bool, first_fault: Option<LastingFault>)
     let hot_slot = world.slot_of(HOT_KEY);
 
     let passing = PASSING_FAULTS.into_iter();
-    let passing = passing.choose_multiple(&mut rand::rng(), random_range(1..=4));
+    let passing = passing.sample(&mut rand::rng(), random_range(1..=4));
     nemesis::disturb_until_now(&mut world, &passing);
 
     let mut trial = Trial {
@@ -156,7 +156,7 @@ pub(crate) fn run(nodes: u8, has_zones: bool, first_fault: Option<LastingFault>)
 /// Up to `count` random ones of the `healthy` machines. One remains for the callers.
 fn some_of(healthy: Vec<MachineId>, count: usize) -> Vec<MachineId> {
     let count = count.min(healthy.len() - 1);
-    healthy.into_iter().choose_multiple(&mut rand::rng(), count)
+    healthy.into_iter().sample(&mut rand::rng(), count)
 }
 
 fn start(nodes: u8, zones: Zones) -> World {

@@ -133,7 +133,7 @@ struct Case {
 impl Case {
     fn all() -> [Self; 8] {
         let typical = || vec![100..=300; 100];
-        let one_large = [vec![50..=150; 100], vec![7000..=7000]].concat();
+        let one_large = [vec![50..=150; 100], vec![7000..=7000; 1]].concat();
         [
             Self::llm("tokens are scarce", 100, typical()),
             Self::llm("requests are scarce", 20, typical()),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use distributed_rate_limiter::testing::Server;
 use distributed_rate_limiter::{Client, Limit, Limits, Policy, Source, WireError};
 use futures_util::future::{FutureExt, try_join_all};
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 

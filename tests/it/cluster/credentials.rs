@@ -88,7 +88,7 @@ async fn expired_certificates_are_named_as_the_cause_and_the_advice_works() {
     let second = cluster.address(1);
     assert_blames(&cluster, 0, &format!("{first}, {second} have expired")).await;
 
-    let year = Duration::from_secs(365 * 86_400);
+    let year = Duration::from_hours(365 * 24);
     renew(&cluster, 0, year);
     let cause = format!("node certificate of {second} has expired");
     assert_blames(&cluster, 1, &cause).await;

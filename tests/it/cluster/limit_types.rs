@@ -7,7 +7,7 @@ use std::time::Duration;
 use distributed_rate_limiter::{Client, Error, KeyOverride, Limit, Reservation, Reserved};
 use futures_util::future::join_all;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 use super::{random, wait_for_decisions, workload};

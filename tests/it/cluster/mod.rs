@@ -43,7 +43,7 @@ use std::time::Duration;
 use distributed_rate_limiter::Client;
 use distributed_rate_limiter::policy::Limit;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 use crate::support::{

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{
     assert_grants_counted, eventually_async, load, policies, random, verify_limits, workload,

@@ -23,7 +23,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const TRIAL: Duration = Duration::from_secs(8);
 
 /// A join that takes longer has stopped.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(1200);
+const JOIN_TIMEOUT: Duration = Duration::from_mins(20);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and a quiet machine (tools/test --slow throttled-join)"]

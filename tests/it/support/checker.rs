@@ -79,7 +79,7 @@ impl PrefixSums {
         while node < self.0.len() {
             self.0[node] += value;
             // Add the lowest set bit.
-            node += node & node.wrapping_neg();
+            node += node.isolate_lowest_one();
         }
     }
 

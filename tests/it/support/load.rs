@@ -8,7 +8,7 @@ use std::time::Duration;
 use distributed_rate_limiter::{Check, Client, Decision, Error};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinHandle;
 
 use super::{Granted, now_ns};

@@ -149,12 +149,8 @@ impl Node {
                 }
             }
             Write::Freeze(task, slots) => {
-                let position_of = |slot: Slot| {
-                    self.data
-                        .get(&slot)
-                        .map(|data| data.position)
-                        .unwrap_or_default()
-                };
+                let position_of =
+                    |slot: Slot| self.data.get(&slot).map_or_default(|data| data.position);
                 let report = slots.iter().map(|slot| SlotPosition {
                     slot,
                     position: position_of(slot),

@@ -39,7 +39,7 @@ pub(in crate::controller) fn find(
     let mut neighbours = BTreeSet::new();
     for slot in Slot::all() {
         let chosen = consensus.chosen(slot);
-        let current = chosen.map(|config| config.replicas).unwrap_or_default();
+        let current = chosen.map_or_default(|config| config.replicas);
         let target = targets.get(slot.index()).copied().unwrap_or_default();
         if current.contains(local) || target.contains(local) {
             neighbours.extend(current.as_slice());

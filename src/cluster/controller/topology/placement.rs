@@ -229,7 +229,7 @@ impl Placement {
         let current = if ranking.0.keys().all(|&node| ranking.is_healthy(node)) {
             Vec::new()
         } else {
-            let replicas = |slot| consensus.chosen(slot).map(owner_first).unwrap_or_default();
+            let replicas = |slot| consensus.chosen(slot).map_or_default(owner_first);
             Slot::all().map(replicas).collect()
         };
         let excluded = roster.entries().filter(|it| !it.status.may_hold_replicas());

@@ -335,11 +335,11 @@ fn receive_down_updates(swim: &mut Swim, nodes: &[u128]) {
     };
     // Each chunk fits in a packet.
     for nodes in nodes.chunks(40) {
-        let mut bytes = postcard::to_stdvec(&header).unwrap();
+        let mut bytes = postcard::to_vec(&header).unwrap();
         bytes.extend(u16::try_from(nodes.len()).unwrap().to_be_bytes());
         for node in nodes {
             let down = Member::down(other_member(*node));
-            bytes.extend(postcard::to_stdvec(&down).unwrap());
+            bytes.extend(postcard::to_vec(&down).unwrap());
         }
         let from = NodeId(2);
         let now = MonoTime::from_ns(2 * SECOND);

@@ -211,7 +211,7 @@ fn invalid_slots_and_configurations_are_rejected() {
     // A `Chosen` with one record: frame tag, message tag, list length, slot, configuration.
     let is_valid = |slot: u16, owner: u128, replicas: &[u128]| {
         let config = (1_u64, EPOCH, owner, replicas);
-        let bytes = postcard::to_stdvec(&(0_u8, 5_u8, 1_u8, slot, config)).unwrap();
+        let bytes = postcard::to_vec(&(0_u8, 5_u8, 1_u8, slot, config)).unwrap();
         decode::<PeerFrame>(&bytes).is_ok()
     };
     assert!(is_valid(4095, 1, &[1, 2, 3, 4, 5]));
@@ -234,7 +234,7 @@ fn lists_above_their_limit_are_rejected() {
         assert_eq!(round_trip(&frame).is_some(), fits);
     }
     for (words, fits) in [(64, true), (65, false)] {
-        let prepare = postcard::to_stdvec(&(0_u8, 0_u8, EPOCH, vec![1_u64; words])).unwrap();
+        let prepare = postcard::to_vec(&(0_u8, 0_u8, EPOCH, vec![1_u64; words])).unwrap();
         assert_eq!(decode::<PeerFrame>(&prepare).is_ok(), fits);
     }
     let mut entry = entry(ReplicaEligibility::Eligible);

@@ -347,17 +347,16 @@ impl Replicator {
                 let Some(PendingCommit { slot, seq, level }) = pending(&state.tracker) else {
                     return;
                 };
-                let peers: SmallVec<[_; 2]> =
-                    state.tracker.awaited_acks(slot, seq, level).collect();
+                let peers: SmallVec<_, 2> = state.tracker.awaited_acks(slot, seq, level).collect();
                 let peers = peers.into_iter();
-                let awaited: SmallVec<[_; 2]> =
+                let awaited: SmallVec<_, 2> =
                     peers.map(|(peer, seq)| (state.acks(peer), seq)).collect();
                 (awaited, level)
             };
 
             // Wait outside the lock, for the first of those acknowledgements or a change of the
             // slot.
-            let mut waits = SmallVec::<[_; 2]>::new();
+            let mut waits = SmallVec::<_, 2>::new();
             for (acks, seq) in &awaited {
                 waits.push(match level {
                     DurabilityLevel::Appended => acks.appended.wait(*seq),

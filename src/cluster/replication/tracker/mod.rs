@@ -81,7 +81,7 @@ struct ServedSlot {
     /// How many replicas besides the owner make a quorum.
     acks_needed: usize,
     /// Inline for three replicas, because every commit scans this.
-    followers: SmallVec<[TrackedFollower; 2]>,
+    followers: SmallVec<TrackedFollower, 2>,
     /// The sequence number of the last commit that touched the slot.
     last_commit: u64,
     /// What was on a quorum when a replica last fell out of sync.

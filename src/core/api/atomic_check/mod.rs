@@ -559,7 +559,7 @@ impl<E: BackendError> AtomicCheck<E> {
             // Not the whole `CheckRequest`: the key must stay the same when that gains a field.
             let requests = self.parts.iter().map(Part::request);
             let checks: Vec<_> = requests.map(|check| (check.target, check.cost)).collect();
-            let request = postcard::to_stdvec(&(id, checks)).expect("a vector grows as needed");
+            let request = postcard::to_vec(&(id, checks)).expect("a vector grows as needed");
             SipHasher13::new().hash(&request)
         });
         for (index, part) in (0..).zip(&mut self.parts) {

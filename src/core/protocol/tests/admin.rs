@@ -16,7 +16,7 @@ use crate::protocol::member_status::{
 use crate::protocol::vitals::{LinkLoss, NodeVitals};
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).unwrap()
+    postcard::to_vec(value).unwrap()
 }
 
 /// The encoded fields of an extensible value, without their length.

@@ -18,7 +18,7 @@ const NEW_FIELD: Option<&str> = Some("new");
 const FIRST_VARIANT: u32 = 0;
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).unwrap()
+    postcard::to_vec(value).unwrap()
 }
 
 /// The bytes of an extensible value, without its length. Encoding them adds a length again.

@@ -138,7 +138,7 @@ fn the_largest_batch_of_the_largest_decisions_fits_in_a_frame() {
 #[test]
 fn an_oversized_batch_is_rejected_before_its_checks_are_decoded() {
     for (variant, count) in [(0_u32, 1025_u32), (1, u32::MAX)] {
-        let body = postcard::to_stdvec(&(9_u64, 100_u32, variant, count)).unwrap();
+        let body = postcard::to_vec(&(9_u64, 100_u32, variant, count)).unwrap();
         let expected = BadRequest {
             id: Some(9),
             error: WireError::BatchTooLarge {

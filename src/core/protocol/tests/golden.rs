@@ -74,7 +74,7 @@ fn a_forwarded_check_says_that_its_key_is_a_credential() {
         is_credential: true,
         ..CheckRequest::named("api", "k", 1)
     };
-    let bytes = postcard::to_stdvec(&check).unwrap();
+    let bytes = postcard::to_vec(&check).unwrap();
     assert_golden("peer/check", "credential", &bytes);
     assert_eq!(postcard::from_bytes(&bytes), Ok(check));
 }
@@ -85,7 +85,7 @@ fn a_part_of_an_atomic_check_says_that_it_needs_a_receipt() {
         needs_receipt: true,
         ..CheckRequest::named("api", "k", 1)
     };
-    let bytes = postcard::to_stdvec(&check).unwrap();
+    let bytes = postcard::to_vec(&check).unwrap();
     assert_golden("peer/check", "needs a receipt", &bytes);
     assert_eq!(postcard::from_bytes(&bytes), Ok(check));
 }

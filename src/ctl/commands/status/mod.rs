@@ -147,7 +147,7 @@ impl FaultTolerance {
                     .copied()
                     .unwrap_or(0),
                 disk_is_slow: node.bottleneck() == Some(Bottleneck::Disk),
-                clock: status.map(|status| status.clock).unwrap_or_default(),
+                clock: status.map_or_default(|status| status.clock),
             }
         };
 

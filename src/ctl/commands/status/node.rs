@@ -262,7 +262,7 @@ impl ClusterSection {
         }
 
         let own = ring.own_entry();
-        let own_status = own.map(|own| own.status).unwrap_or_default();
+        let own_status = own.map_or_default(|own| own.status);
         let policies = own.and_then(|own| own.policy_hash);
         let differs = |hash: Option<u64>| policies.is_some() && hash.is_some() && hash != policies;
         Self {

@@ -89,7 +89,7 @@ impl PackedKey {
             .retain(|usage| counts_towards_share(filter, usage.kind));
         let key = std::mem::take(&mut entry.key).into();
         let share = highest_share(filter, &entry.limits);
-        let packed = postcard::to_stdvec(&entry).expect("the entry came from the wire");
+        let packed = postcard::to_vec(&entry).expect("the entry came from the wire");
         Self {
             share,
             key,

@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 use image::{Image, Write};
 use parking_lot::Mutex;
 #[cfg(any(test, feature = "test-util"))]
-use rand::Rng as _;
+use rand::RngExt as _;
 #[cfg(any(test, feature = "test-util"))]
 use rand::SeedableRng as _;
 #[cfg(any(test, feature = "test-util"))]
@@ -74,8 +74,7 @@ impl InjectedFault {
     #[cfg(any(test, feature = "test-util"))]
     fn at(nth: u64, count: u64) -> Self {
         nth.checked_sub(1)
-            .map(|skip| Self { skip, count })
-            .unwrap_or_default()
+            .map_or_default(|skip| Self { skip, count })
     }
 
     /// Counts one operation, and fails if the fault is due.

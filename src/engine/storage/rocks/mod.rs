@@ -117,7 +117,7 @@ impl RocksStore {
         let open_state = OpenState {
             created: false,
             watermark,
-            boot: watermark.map(|mark| mark.boot).unwrap_or_default(),
+            boot: watermark.map_or_default(|mark| mark.boot),
             salvaged: damage.is_some(),
         };
         let placeholder = NodeIdentity {

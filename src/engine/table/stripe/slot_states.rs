@@ -182,7 +182,7 @@ impl SlotStates {
 
     /// The slot's log position, or the default if it is absent.
     pub(crate) fn position(&self, slot: Slot) -> Position {
-        self.log(slot).map(|log| log.position).unwrap_or_default()
+        self.log(slot).map_or_default(|log| log.position)
     }
 
     /// The position that would survive a crash, given that the local commits up to `appended_seq`

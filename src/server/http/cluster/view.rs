@@ -263,7 +263,7 @@ fn busiest_policies<'a>(
         let policy = find_policy(policies, name);
         PolicyView {
             name,
-            limits: policy.map(LimitsView::of_policy).unwrap_or_default(),
+            limits: policy.map_or_default(LimitsView::of_policy),
             shadow: policy.is_some_and(|policy| policy.shadow),
             store_keys: policy.is_some_and(|policy| policy.store_keys),
             rates,
@@ -327,7 +327,7 @@ impl<'a> PolicyDetailView<'a> {
             },
         });
         Some(Self {
-            limits: policy.map(LimitsView::of_policy).unwrap_or_default(),
+            limits: policy.map_or_default(LimitsView::of_policy),
             shadow: policy.is_some_and(|policy| policy.shadow),
             tolerance: policy.and_then(|policy| policy.tolerance.as_deref()),
             tiers: tiers.collect(),

@@ -136,7 +136,6 @@ pub(super) fn value(
 }
 
 #[tokio::test]
-#[expect(clippy::float_cmp, reason = "the values are exact")]
 async fn metrics_follow_the_format_and_conventions() {
     let server = TestServer::start().await;
     server.backend.script("deny", Script::Deny);
@@ -201,7 +200,6 @@ async fn metrics_follow_the_format_and_conventions() {
 }
 
 #[tokio::test]
-#[expect(clippy::float_cmp, reason = "the values are exact")]
 async fn denial_reasons_and_commit_latencies_are_exported() {
     let server = TestServer::start().await;
     let reply = server.request(&bodiless("GET /metrics", &[])).await;
@@ -251,7 +249,6 @@ async fn denial_reasons_and_commit_latencies_are_exported() {
 }
 
 #[tokio::test]
-#[expect(clippy::float_cmp, reason = "the values are exact")]
 async fn unparsable_requests_are_counted() {
     let server = TestServer::start().await;
     let mut line = server.connect().await;

@@ -125,7 +125,6 @@ async fn counts_are_shared_with_quic_and_can_be_reset() {
 }
 
 #[tokio::test]
-#[expect(clippy::float_cmp, reason = "the values are exact")]
 async fn metrics_count_decisions() {
     let (server, address) = start(|_| {});
     for _ in 0..4 {

@@ -513,7 +513,6 @@ async fn usage_is_set_for_each_limit() {
 }
 
 #[tokio::test]
-#[expect(clippy::float_cmp, reason = "the values are exact")]
 async fn metrics_count_blocks_and_changes() {
     let node = TestNode::start(POLICIES);
     for status in [200, 429, 429] {

@@ -118,6 +118,7 @@ fn versioned_client_config(
     let mut roots = RootCertStore::empty();
     let root = CertificateDer::from_pem_slice(authority.cert_pem().as_bytes()).unwrap();
     roots.add(root).unwrap();
+    #[expect(deprecated, reason = "the nodes use ring too")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(versions)

@@ -52,7 +52,7 @@ impl FlakyNode {
         answer: Responder,
         seen: Arc<parking_lot::Mutex<Vec<&'static str>>>,
     ) {
-        for n in 0.. {
+        for n in 0..=i32::MAX {
             let connection = endpoint.accept().await.unwrap().await.unwrap();
             let (mut send, mut receive, mut buffer) = greet(NodeId(9), &connection).await;
             // A node that echoes no pings is given up after a second, which loses a further request.

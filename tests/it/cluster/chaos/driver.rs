@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use distributed_rate_limiter::admin::{Admin, NodeStatus, RingStatus};
 use distributed_rate_limiter::{Client, Error};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use tokio::time::sleep;

@@ -15,7 +15,7 @@ use budget::Budget;
 use distributed_rate_limiter::Client;
 use driver::Chaos;
 use faults::Fault;
-use rand::Rng;
+use rand::RngExt;
 
 use super::random;
 use crate::support::{Cluster, History, Load, Workload};

@@ -7,7 +7,7 @@ mod losses;
 use std::time::Duration;
 
 use distributed_rate_limiter::Client;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
 

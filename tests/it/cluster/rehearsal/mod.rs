@@ -30,7 +30,7 @@ use crate::support::duration_from_env;
 
 /// The time for one round of events. A longer run repeats the round. In a run that is too short
 /// for it, each event starts as soon as the previous one has ended.
-const ROUND: Duration = Duration::from_secs(15 * 60);
+const ROUND: Duration = Duration::from_mins(15);
 
 /// The others are only in `violations.log`.
 const MAX_PRINTED_VIOLATIONS: usize = 50;

@@ -14,7 +14,7 @@ use super::append_to;
 use crate::support::{bin_dir, now_ns, ns};
 
 /// As long as the manual lets `node ok-to-stop` wait.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Runs commands in the directory that has the CA and the tokens, and keeps a transcript.
 pub(super) struct Operator {

@@ -25,13 +25,13 @@ use crate::support::{Cluster, Stop, duration_from_env};
 
 const NODES: usize = 3;
 
-const DEFAULT_DURATION: Duration = Duration::from_secs(30 * 60);
+const DEFAULT_DURATION: Duration = Duration::from_mins(30);
 
 /// The first third of a shorter run ends before the nodes' buffers have filled.
-const MIN_DURATION_TO_LEVEL_OFF: Duration = Duration::from_secs(30 * 60);
+const MIN_DURATION_TO_LEVEL_OFF: Duration = Duration::from_mins(30);
 
 /// The time between two restarts, unless the run is too short to have all of [`RESTARTS`].
-const RESTART_INTERVAL: Duration = Duration::from_secs(4 * 60);
+const RESTART_INTERVAL: Duration = Duration::from_mins(4);
 
 /// Long enough for the other nodes to take over.
 const DOWNTIME: Duration = Duration::from_secs(5);

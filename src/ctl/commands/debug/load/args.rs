@@ -16,7 +16,7 @@ use super::keys::KeyDistribution;
 const MAX_CONCURRENCY: u64 = 65_536;
 const MAX_CONNECTIONS: u64 = 4096;
 const MAX_BATCH: u64 = 1024;
-const MAX_DURATION: Duration = Duration::from_secs(86_400);
+const MAX_DURATION: Duration = Duration::from_hours(24);
 
 const HELP: &str = "\
 Examples:

@@ -17,7 +17,7 @@ use distributed_rate_limiter::{Client, OnUnavailable, Role, Routing};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use ratelimit_engine::clock::mono_now;
 use tempfile::NamedTempFile;
 use tokio::task::JoinSet;

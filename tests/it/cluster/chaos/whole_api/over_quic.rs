@@ -3,7 +3,7 @@
 use distributed_rate_limiter::listing::{OverrideFilter, UsageFilter};
 use distributed_rate_limiter::overrides::OverrideLayer;
 use distributed_rate_limiter::{Check, Client, Error, KeyOverride, Limit, Reservation, WireError};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 
 use super::input::{Input, Target};

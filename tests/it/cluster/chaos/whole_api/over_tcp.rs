@@ -4,7 +4,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -139,7 +139,7 @@ impl TcpCall {
 async fn request(node: SocketAddr, start: &str, body: Option<Value>) -> io::Result<Reply> {
     let authorization = format!("Authorization: Bearer {TOKEN}");
     let headers = [authorization.as_str(), "Content-Type: application/json"];
-    let body = body.map(|body| body.to_string()).unwrap_or_default();
+    let body = body.map_or_default(|body| body.to_string());
     let mut connection = Connection::try_open(node).await?;
     let reply = connection.send(start, &headers, &body).await?;
     let has_panicked = reply.body.contains(INTERNAL_ERROR);
