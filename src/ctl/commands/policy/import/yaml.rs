@@ -70,10 +70,16 @@ impl<'y> YamlNode<'y> {
     /// Parses the content of a string as YAML.
     pub(super) fn parse_embedded(self) -> Result<YamlText, ScanError> {
         Ok(YamlText {
-            first_line: self.line(),
+            first_line: self.line() + usize::from(self.is_block_scalar()),
             last_line: self.source.line_in_file(self.yaml.span.end.line()),
             ..YamlText::parse_within(&self.text().unwrap_or_default(), &self.source.allowance)?
         })
+    }
+
+    /// Whether this string begins with `|` or `>`. Its content then starts on the next line.
+    fn is_block_scalar(self) -> bool {
+        let first = self.source.chars.get(self.yaml.span.start.index());
+        matches!(first, Some('|' | '>'))
     }
 
     const fn is_null(self) -> bool {
