@@ -64,6 +64,8 @@ fn find_uses(path: &str, forbidden: &[impl AsRef<str>]) -> Vec<String> {
         let without_tests = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
         for (number, line) in (1..).zip(without_tests.lines()) {
             let code = line.split("//").next().unwrap();
+            // Our seeded generator implements this trait, which is no source of randomness.
+            let code = code.trim_start_matches("use rand::TryRng;");
             let found = forbidden
                 .iter()
                 .map(AsRef::as_ref)
