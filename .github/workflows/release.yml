@@ -57,6 +57,10 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with: {persist-credentials: false}
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.15"}
+      - uses: actions/setup-node@v4
+        with: {node-version: 26}
       - run: tools/release python-sdk typescript-sdk
       - uses: actions/upload-artifact@v4
         with:
@@ -86,7 +90,10 @@ jobs:
           name: sdks
           path: target/sdks
       - name: Install the wheels and run a node
-        run: python3 tests/it/third_party/wheels.py target/packages/*.whl target/sdks/*.whl
+        run: |
+          . tools/internal/toolchains.sh
+          require_python
+          python3 tests/it/third_party/wheels.py target/packages/*.whl target/sdks/*.whl
       - name: Write the SBOM of the crates and of RocksDB's libraries
         run: |
           tools/internal/install-tool syft

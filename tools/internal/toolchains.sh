@@ -3,7 +3,7 @@
 #
 # If a toolchain is missing, it is installed into target/ from conda-forge where micromamba, mamba
 # or conda is available, and otherwise from Debian, which must then be version 13 or newer.
-# Python always comes from Debian, and Node.js never does, because Debian's is too old.
+# Python and Node.js never come from Debian, whose releases of them are too old.
 
 install_from_debian() {
   sudo=
@@ -12,14 +12,23 @@ install_from_debian() {
   DEBIAN_FRONTEND=noninteractive $sudo apt-get install -y -qq -o Acquire::Retries=5 --no-install-recommends "$@" >/dev/null
 }
 
+find_conda() {
+  command -v micromamba || command -v mamba || command -v conda
+}
+
+# Installs a package into $prefix, with the program $conda.
+install_from_conda() {
+  "$conda" create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$1" >/dev/null
+}
+
 # require PROGRAM CONDA_PACKAGE [DEBIAN_PACKAGE]
 require() {
   prefix=$PWD/target/toolchains/${2%=*}
   PATH=$PATH:$prefix/bin
   if command -v "$1" >/dev/null; then
     return
-  elif conda=$(command -v micromamba || command -v mamba || command -v conda); then
-    "$conda" create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$2" >/dev/null
+  elif conda=$(find_conda); then
+    install_from_conda "$2"
   elif [ $# -eq 3 ]; then
     install_from_debian "$3"
   else
@@ -29,7 +38,17 @@ require() {
 }
 
 require_python() {
-  python3 -c 'import ensurepip, venv' 2>/dev/null || install_from_debian python3 python3-venv
+  prefix=$PWD/target/toolchains/python
+  PATH=$prefix/bin:$PATH
+  if python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null; then
+    return
+  elif conda=$(find_conda); then
+    install_from_conda python=3.15
+    hash -r
+  else
+    echo "$0: put Python 3.15 with its module venv on the PATH, or micromamba so that it is installed for you" >&2
+    return 1
+  fi
 }
 
 require_node() {
