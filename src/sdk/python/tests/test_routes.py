@@ -85,6 +85,11 @@ class Releases:
             # The node refuses to settle a reservation that has expired.
             if b"/settle" in head and response.startswith(b"HTTP/1.1 204"):
                 self.costs.update(json.loads(body)["costs"])
+            elif b"/v1/settlements" in head and response.startswith(b"HTTP/1.1 200"):
+                errors = json.loads(response.partition(b"\r\n\r\n")[2])["results"]
+                for settlement, error in zip(json.loads(body)["requests"], errors, strict=True):
+                    if error is None:
+                        self.costs.update(settlement["costs"])
             client.sendall(response)
 
 
