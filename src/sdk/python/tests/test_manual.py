@@ -145,7 +145,8 @@ from django.conf import settings
 settings.configure(**{{name: value for name, value in globals().items() if name.isupper()}})
 {DJANGO_VIEW}
 assert get_view().status_code == 200
-assert RATELIMIT_CLIENT.check("rest-framework", ":1:throttle_user_7", cost=999, limit="1000/day")
+key = ":1:throttle_user_pk_7"
+assert RATELIMIT_CLIENT.check("rest-framework", key, cost=999, limit="1000/day")
 assert get_view().status_code == 429
 """,
 }
@@ -277,7 +278,8 @@ def test_the_front_page_can_be_followed(dev_cluster: Cluster, tmp_path: Path) ->
     page = (ROOT / "README.md").read_text()
     blocks = all_blocks(page)
     (application,) = code_blocks(page)
-    _, first_checks, statuses = blocks[:3]
+    first_checks = next(block for block in blocks if "/v1/check/demo" in block)
+    statuses = blocks[blocks.index(first_checks) + 1]
     index = blocks.index(application)
     install, _, start, call = blocks[index - 1 : index + 3]
 
