@@ -55,6 +55,13 @@ const RECOVERY: Millis = 2 * SECOND;
 const MIN_DECIDED_PERCENT: u64 = 50;
 const MIN_DECIDED_PERCENT_AFTER_DEATH: u64 = 30;
 
+/// The share if a hot key's owner is itself sent over twice the capacity, one check at a time, and so
+/// spends most of its core on refusals.
+const MIN_DECIDED_PERCENT_WHILE_REFUSING: u64 = 30;
+
+/// The nodes that callers reach without knowing the owners.
+const ENDPOINTS: [MachineId; 2] = [1, 3];
+
 /// The share of the bystanders' checks that is decided beside a hot key.
 const MIN_SERVED_PERCENT: usize = 99;
 
@@ -123,8 +130,8 @@ struct Sender {
 impl Sender {
     fn new(world: &mut World, caller: Caller, fallback: OnUnavailable) -> Self {
         let builders = [
-            world.client_of(&[1]).routing(Routing::Endpoints),
-            world.client_of(&[3]).routing(Routing::Endpoints),
+            world.client_of(&[ENDPOINTS[0]]).routing(Routing::Endpoints),
+            world.client_of(&[ENDPOINTS[1]]).routing(Routing::Endpoints),
             world.client(),
         ];
         let clients = Rc::new(RefCell::new(Vec::new()));
@@ -243,7 +250,17 @@ pub(crate) fn run(percent: u64, circumstances: &[Circumstance]) {
     } else if has(Circumstance::Death) {
         results.expect_throughput(MIN_DECIDED_PERCENT_AFTER_DEATH);
     } else {
-        results.expect_throughput(MIN_DECIDED_PERCENT);
+        let hot_owner = hot_key.and_then(|key| world.owner(world.slot_of(&key.to_string())));
+        // Such an owner gets the checks of two of the three clients.
+        let is_endpoint = hot_owner.is_some_and(|owner| ENDPOINTS.contains(&owner));
+        if let Some(owner) = hot_owner {
+            measurement(format!("node {owner} owns the hot key"));
+        }
+        results.expect_throughput(if is_endpoint && percent * 2 / 3 > 200 {
+            MIN_DECIDED_PERCENT_WHILE_REFUSING
+        } else {
+            MIN_DECIDED_PERCENT
+        });
         results.expect_only_refusals();
         if hot_key.is_some() {
             results.expect_bystanders_served();

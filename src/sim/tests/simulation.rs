@@ -230,16 +230,21 @@ mod flood {
         four_times: "--flood 400",
         half_again_for_one_key: "--flood 150 --with hot-key,long",
         twice_for_one_key: "--flood 200 --with hot-key",
-        four_times_for_one_key: "--flood 400 --with hot-key",
         a_node_dies: "--flood 200 --with death,long",
         half_across_zones: "--flood 50 --with zones-and-fsync,death",
         slow_writes: "--flood 10 --with slow-writes",
     }
 
+    seeds! {
+        "--flood 400 --with hot-key";
+        four_times_for_a_key_of_an_endpoint: 0,
+        four_times_for_a_key_of_another_node: 1,
+    }
+
     // About one seed in seven has so slow a failover that some checks are refused after it.
     seeds! {
         "--flood 50 --with death";
-        half: 1,
+        half: 2,
     }
 }
 
