@@ -274,7 +274,12 @@ mod control_plane {
 mod scaling {
     runs! {
         check_cost: "--scenario check-cost --slots 64",
-        flat_cost: "--scenario flat-cost --slots 512",
+    }
+
+    #[test]
+    #[ignore = "takes long (tools/test --slow simulation)"]
+    fn flat_cost() {
+        crate::assert_passes("--scenario flat-cost --slots 512 --seed 0");
     }
 }
 
@@ -282,8 +287,13 @@ mod zones {
     runs! {
         three_nodes: "--scenario zones --slots 64",
         six_nodes: "--scenario zones --slots 64 --nodes 6",
-        twelve_nodes: "--scenario zones --slots 128 --nodes 12",
         relay_falls_behind: "--scenario relay-falls-behind --slots 64",
+    }
+
+    #[test]
+    #[ignore = "takes long (tools/test --slow simulation)"]
+    fn twelve_nodes() {
+        crate::assert_passes("--scenario zones --slots 128 --nodes 12 --seed 0");
     }
 
     seeds! {

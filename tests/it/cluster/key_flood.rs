@@ -39,7 +39,7 @@ async fn send_new_keys(client: &Client, policy: &str, batch: usize, cause: KeyRe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root and a quiet machine (tools/test --all)"]
+#[ignore = "needs root and a quiet machine (tools/test --slow cluster)"]
 async fn a_flood_of_keys_is_refused_before_it_fills_the_disks() {
     let cluster = Cluster::launch(3, 3, Storage::Tmpfs { mib: 64 }, POLICIES, HTTP).await;
     cluster.wait_in_sync().await;

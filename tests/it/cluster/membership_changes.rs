@@ -103,7 +103,7 @@ fn terminate_together(cluster: &mut Cluster, indices: &[usize]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a quiet machine (tools/test --all)"]
+#[ignore = "needs a quiet machine (tools/test --slow cluster)"]
 async fn three_nodes_are_replaced_by_signals_alone() {
     const OLD: [usize; 3] = [0, 1, 2];
 

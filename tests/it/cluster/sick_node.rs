@@ -62,7 +62,7 @@ async fn one_nearly_full_disk_refuses_no_key_until_a_quorum_needs_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a quiet machine (tools/test --all)"]
+#[ignore = "needs a quiet machine (tools/test --slow cluster)"]
 async fn a_node_that_keeps_freezing_hands_off_its_slots_even_if_it_is_the_busiest() {
     let cluster = Cluster::start_replicated(3, 3, &policies()).await;
     cluster.wait_in_sync().await;
@@ -136,7 +136,7 @@ async fn a_node_that_spends_its_cpu_quota_on_a_hot_key_stays_fit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a quiet machine (tools/test --all)"]
+#[ignore = "needs a quiet machine (tools/test --slow cluster)"]
 async fn a_node_with_slow_writes_hands_off_its_slots_and_its_disk_is_named() {
     let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
     cluster.wait_in_sync().await;
