@@ -483,6 +483,7 @@ pub(crate) struct Process {
     executor: Option<(LocalSet, Runtime)>,
     /// The time that the runtime's clock shows.
     clock: Millis,
+    has_late_timers: Cell<bool>,
 }
 
 impl Process {
@@ -497,6 +498,7 @@ impl Process {
             machine: Rc::clone(machine),
             executor: Some((LocalSet::new(), runtime)),
             clock: machine.timer_now(),
+            has_late_timers: Cell::new(false),
         }
     }
 
@@ -506,12 +508,10 @@ impl Process {
         tasks.spawn_local(task);
     }
 
-    /// Makes timers fire a millisecond late from now on, as real ones do. The clock then stands just
+    /// Makes timers fire a millisecond late from now on, as real ones do. Each turn then starts just
     /// past a tick, and tokio rounds each deadline up to the next one.
     pub(crate) fn make_timers_late(&self) {
-        let (_, runtime) = self.executor.as_ref().expect("the process is alive");
-        let advance = tokio::time::advance(Duration::from_micros(1));
-        enter(&self.machine, || runtime.block_on(advance));
+        self.has_late_timers.set(true);
     }
 
     /// Runs all tasks until they wait for the next millisecond. Timers that expired during turns
@@ -535,9 +535,11 @@ impl Process {
             return;
         };
         self.clock += missed + 1;
+        let lateness = Duration::from_micros(self.has_late_timers.get().into());
+        let skipped = Duration::from_millis(missed) + lateness;
         let turn = async {
-            if missed > 0 {
-                tokio::time::advance(Duration::from_millis(missed)).await;
+            if !skipped.is_zero() {
+                tokio::time::advance(skipped).await;
             }
             // Tokio rounds this up to its next tick, also if timers are late.
             let rest_of_turn = tokio::time::sleep(Duration::from_micros(500));
