@@ -124,10 +124,7 @@ async fn wait_until_formed(
         let snapshot = ClusterSnapshot::new(&replies);
         let nodes = snapshot.reports.len();
         let redundancy = &snapshot.redundancy;
-        let has_all_nodes = nodes >= seeds && redundancy.members as usize == nodes;
-        let is_replicated = redundancy.possible == 1
-            || (redundancy.tolerates_node_loss() && redundancy.under_replicated == 0);
-        if has_all_nodes && is_replicated && redundancy.unserved == 0 {
+        if is_formed(&snapshot, seeds) {
             return Ok(InitOutput {
                 created: true,
                 nodes: Some(nodes as u64),
@@ -152,6 +149,18 @@ async fn wait_until_formed(
         })?;
         sleep(POLL_INTERVAL).await;
     }
+}
+
+fn is_formed(snapshot: &ClusterSnapshot<'_>, seeds: usize) -> bool {
+    let nodes = snapshot.reports.len();
+    let redundancy = &snapshot.redundancy;
+    // A node that has seen fewer than three members reports that one replica is all there can be.
+    let mut views = snapshot.reports.iter().map(|it| it.ring.replicas.as_ref());
+    let has_all_nodes =
+        nodes >= seeds && views.all(|view| view.is_some_and(|it| it.members as usize == nodes));
+    let is_replicated = redundancy.possible == 1
+        || (redundancy.tolerates_node_loss() && redundancy.under_replicated == 0);
+    has_all_nodes && is_replicated && redundancy.unserved == 0
 }
 
 /// The output of `cluster init`. The numbers are `None` if the cluster already existed.
@@ -182,5 +191,24 @@ impl Render for InitOutput {
         if let Some(restored) = &self.restored {
             restored.render(page);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::fixtures::{replicas_mut, replicated};
+
+    #[test]
+    fn nodes_that_have_yet_to_see_the_others_do_not_pass_for_an_unreplicated_cluster() {
+        let mut replies = replicated(3);
+        assert!(is_formed(&ClusterSnapshot::new(&replies), 3));
+
+        for (reply, members) in replies[1..].iter_mut().zip([2, 0]) {
+            let replicas = replicas_mut(reply);
+            replicas.members = members;
+            replicas.possible = 1;
+        }
+        assert!(!is_formed(&ClusterSnapshot::new(&replies), 3));
     }
 }
