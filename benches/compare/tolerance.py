@@ -75,7 +75,7 @@ class OnSharedNodes(System):
 
     program = "ratelimitd"
     definition = f"at most the limit in every window; a key may be denied in its last {TOLERANCE}"
-    durability = "yes, but for the last 20 ms, which the tolerance covers"
+    durability = "yes, but for the last 100 ms, which the tolerance covers"
 
     def __init__(self, programs: dict[str, Any], limit: Limit) -> None:
         self.programs = programs

@@ -9,7 +9,7 @@ use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, RequestBody, ResponseBody
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::report::{Report, ReportOutcome};
 use ratelimit_core::types::{NodeId, Slot};
-use ratelimit_engine::escrow::{DueReport, receive_reports};
+use ratelimit_engine::escrow::{DueReport, MAX_REPORT_DELAY_MS, receive_reports};
 use ratelimit_engine::{Engine, clock};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -17,9 +17,8 @@ use tokio::time::sleep;
 use crate::proxy::Forwarder;
 use crate::proxy::forwarder::ForwardRequest;
 
-/// A longer interval saves CPU time at a light load, but a key that uses up its allowance within one
-/// goes to its owner.
-const INTERVAL: Duration = Duration::from_millis(20);
+/// The time between urgent reports. A key that uses up its allowance within it goes to its owner.
+const INTERVAL_MS: u64 = 20;
 
 /// After this long, the permits of a report stay missing for their whole window.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,7 +33,12 @@ pub(super) async fn run(engine: Arc<Engine>, forwarder: Arc<Forwarder>) {
     let mut requests = JoinSet::new();
     for round in 0..=u64::MAX {
         ledger.wait_until_in_use().await;
-        sleep(INTERVAL).await;
+        for _ in 0..MAX_REPORT_DELAY_MS / INTERVAL_MS {
+            sleep(Duration::from_millis(INTERVAL_MS)).await;
+            if ledger.is_urgent() {
+                break;
+            }
+        }
         while requests.try_join_next().is_some() {}
 
         let mut by_owner = BTreeMap::<NodeId, Vec<DueReport>>::new();

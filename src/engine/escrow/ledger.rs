@@ -24,6 +24,10 @@ const STRIPES: usize = 16;
 /// keys a second, or reports that fail.
 const MAX_KEYS_PER_STRIPE: usize = 4096;
 
+/// So many grants in a stripe fill the batches of reports. Waiting for more would save nothing, and
+/// counting them all at once would hold up the owners' checks.
+const URGENT_GRANTS_PER_STRIPE: u64 = 32;
+
 /// A key with so many reports that are unconfirmed, or that the copy lacks, goes to its owner.
 const MAX_REPORTS_PER_KEY: usize = 32;
 
@@ -33,6 +37,10 @@ struct Stripe {
     keys: HashMap<StateId, Missing, BuildHasherDefault<DefaultHasher>>,
     /// The checks that have ever been added.
     grants: u64,
+    /// The value of `grants` at the last [`Ledger::take_due`].
+    reported_grants: u64,
+    /// Whether a key has asked for an [early report](LockedLedger::hurry) since then.
+    is_hurried: bool,
 }
 
 /// The missing permits of all keys.
@@ -135,6 +143,14 @@ impl Ledger {
         }
     }
 
+    /// Whether the next reports should be sent now, instead of waiting for more grants.
+    pub fn is_urgent(&self) -> bool {
+        self.stripes.iter().any(|stripe| {
+            let stripe = stripe.lock();
+            stripe.is_hurried || stripe.grants - stripe.reported_grants >= URGENT_GRANTS_PER_STRIPE
+        })
+    }
+
     /// Takes the permits that have not been sent, and forgets the keys that miss none. `round` must
     /// differ between calls.
     pub fn take_due(&self, round: u64) -> Vec<DueReport> {
@@ -142,6 +158,8 @@ impl Ledger {
         let mut due = Vec::new();
         for stripe in &self.stripes {
             let mut stripe = stripe.lock();
+            stripe.reported_grants = stripe.grants;
+            stripe.is_hurried = false;
             let now = self.states.now();
             stripe.keys.retain(|&key, missing| {
                 let is_missing = missing.refresh(slots.position(key.slot()), now) > 0;
@@ -214,6 +232,11 @@ impl LockedLedger<'_> {
             }
             None => stripe.keys.len() < MAX_KEYS_PER_STRIPE,
         }
+    }
+
+    /// Makes the next reports [urgent](Ledger::is_urgent).
+    pub(super) fn hurry(&mut self, key: StateId) {
+        self.stripe(key).is_hurried = true;
     }
 
     pub(super) fn add(&mut self, grant: NewGrant<'_>) {

@@ -43,6 +43,10 @@ use crate::state::state_store::StateStore;
 use crate::storage::store::{StoreError, StoreOp};
 use crate::table::key::{self, CopyGrant};
 
+/// The longest that a grant waits to be reported. At a light load, the commits of the reports are most
+/// of a cluster's work, so they are sent sooner only if they are [urgent](Ledger::is_urgent).
+pub const MAX_REPORT_DELAY_MS: u64 = 100;
+
 /// One node's part in the escrows of all keys.
 #[derive(Debug)]
 pub struct Escrow {
@@ -166,7 +170,11 @@ impl Escrow {
         // A permit that was leased without a reserve can be spent until its bucket ends.
         let wait_ms = window_ms + window_ms.div_ceil(BUCKETS_PER_WINDOW);
         let has_waited = now.ms_since(since) > wait_ms;
-        let fits = missing + query.cost <= allowance(terms.tolerance, &grant);
+        let allowance = allowance(terms.tolerance, &grant);
+        if needs_early_report(&grant, missing, allowance) {
+            ledger.hurry(query.id);
+        }
+        let fits = missing + query.cost <= allowance;
         let is_covered = window_ms <= terms.window_ms;
         let has_room = ledger.accepts(query.id, key::hash_of_windows(query.id, &grant.limits));
         (has_waited && fits && is_covered && has_room).then_some(grant)
@@ -198,4 +206,12 @@ fn allowance(tolerance: Tolerance, grant: &CopyGrant) -> u64 {
         .map(|&window| tolerance.allowance(window))
         .min()
         .unwrap_or(0)
+}
+
+/// Whether the longest delay of a report would cost a key something. It would soon have to go to its
+/// owner, or its permits would be dated more than a bucket late.
+fn needs_early_report(grant: &CopyGrant, missing: u64, allowance: u64) -> bool {
+    let is_running_out = 2 * missing > allowance;
+    let mut windows = grant.limits.as_slice().iter();
+    is_running_out || windows.any(|it| it.window_ms() < MAX_REPORT_DELAY_MS * BUCKETS_PER_WINDOW)
 }

@@ -26,6 +26,10 @@ limit = "20/min"
 tolerance = "30%"
 tier = { other = "20/30s", free = "unlimited", metered = "20/calendar-day" }
 
+[policy.brief]
+limits = ["20/10s", "20/min"]
+tolerance = "30%"
+
 [policy.bounded]
 limit = "20/min"
 tolerance = "30%"
@@ -122,6 +126,28 @@ async fn a_key_gets_all_but_the_reserve_and_is_then_told_why() {
             limit: 14
         })
     );
+}
+
+#[test]
+fn reports_wait_unless_a_key_would_lose_by_it_or_their_batches_are_full() {
+    let engine = ready_engine();
+    let ledger = engine.escrow().ledger();
+    for expected in [(true, false), (true, false), (false, true)] {
+        let from_memory = is_from_memory(&engine, "api", "busy");
+        assert_eq!((from_memory, ledger.is_urgent()), expected);
+    }
+    ledger.take_due(0);
+    assert!(!ledger.is_urgent());
+
+    assert!(is_from_memory(&engine, "brief", "k") && ledger.is_urgent());
+    ledger.take_due(1);
+
+    for key in 0..512 {
+        assert!(is_from_memory(&engine, "api", &key.to_string()));
+    }
+    assert!(ledger.is_urgent());
+    ledger.take_due(2);
+    assert!(!ledger.is_urgent());
 }
 
 #[test]
