@@ -8,6 +8,8 @@ use std::sync::mpsc::sync_channel;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio::task::{JoinSet, LocalSet};
@@ -102,7 +104,10 @@ impl Drop for Thread {
 fn run_with_local_tasks(runtime: &Runtime, main: impl Future<Output = ()>) {
     let tasks = Rc::new(LocalSet::new());
     LOCAL_TASKS.set(Some(Rc::clone(&tasks)));
-    tasks.block_on(runtime, main);
+    // A `LocalSet` polls its main future whenever one of its tasks is woken. On a worker, that would
+    // poll every accept loop before each check. This wrapper polls `main` only if that was woken.
+    let mut main = FuturesUnordered::from_iter([main]);
+    tasks.block_on(runtime, main.next());
 
     // The destructors of unfinished tasks may need the runtime.
     let _guard = runtime.enter();
