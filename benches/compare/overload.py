@@ -65,7 +65,7 @@ TITLES = {
 FLOORS = {"http": 0.05, "nginx": 0.4, "grpc": 0.05, "resp": 0.4, "rust": 0.4, "go": 0.4}
 
 # A key that floods is refused first, and keeps only a part of the nodes' time. Since it has spent its
-# limit, a decision gains it nothing. The useful work is then the bystanders', who get the share above.
+# limit, a decision gains it nothing. In that flood, `FLOORS` therefore applies to the bystanders.
 HOT_KEY_FLOOR = 0.05
 
 # That is 2,000 requests for three nodes with a core each.

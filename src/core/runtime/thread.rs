@@ -105,7 +105,7 @@ fn run_with_local_tasks(runtime: &Runtime, main: impl Future<Output = ()>) {
     let tasks = Rc::new(LocalSet::new());
     LOCAL_TASKS.set(Some(Rc::clone(&tasks)));
     // A `LocalSet` polls its main future whenever one of its tasks is woken. On a worker, that would
-    // poll every accept loop before each check. This wrapper polls `main` only if that was woken.
+    // poll every accept loop before each check. This wrapper polls `main` only if `main` was woken.
     let mut main = FuturesUnordered::from_iter([main]);
     tasks.block_on(runtime, main.next());
 

@@ -24,8 +24,8 @@ const STRIPES: usize = 16;
 /// keys a second, or reports that fail.
 const MAX_KEYS_PER_STRIPE: usize = 4096;
 
-/// So many grants in a stripe fill the batches of reports. Waiting for more would save nothing, and
-/// counting them all at once would hold up the owners' checks.
+/// Once a stripe has so many unreported grants, all stripes together about fill the batches. Waiting
+/// for more would save nothing, and counting them all at once would hold up the owners' checks.
 const URGENT_GRANTS_PER_STRIPE: u64 = 32;
 
 /// A key with so many reports that are unconfirmed, or that the copy lacks, goes to its owner.

@@ -208,8 +208,8 @@ fn allowance(tolerance: Tolerance, grant: &CopyGrant) -> u64 {
         .unwrap_or(0)
 }
 
-/// Whether the longest delay of a report would cost a key something. It would soon have to go to its
-/// owner, or its permits would be dated more than a bucket late.
+/// Whether the longest delay of a report would harm the key, either because its allowance is running
+/// out, or because its permits would be dated more than a bucket late.
 fn needs_early_report(grant: &CopyGrant, missing: u64, allowance: u64) -> bool {
     let is_running_out = 2 * missing > allowance;
     let mut windows = grant.limits.as_slice().iter();
