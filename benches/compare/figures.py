@@ -98,8 +98,10 @@ def with_tolerance() -> str:
     grpc = (TolerantGrpc, EnvoyRatelimit)
     return table([
         throughput("HTTP", "Throughput, 48 in flight", TOLERANT_MANY_CLIENTS, http),
+        throughput("HTTP", "The same, with skewed keys", TOLERANT_SKEWED, http),
         cpu("HTTP", "1,000 a second, one worker", TOLERANT_STEADY, http),
         latency("HTTP", TOLERANT_ONE_AT_A_TIME, http),
+        across_zones("Python SDK, threads, with a tolerance"),
         throughput("Envoy's gRPC", "Throughput, 48 in flight", TOLERANT_MANY_CLIENTS, grpc),
         throughput("Envoy's gRPC", "The same, with skewed keys", TOLERANT_SKEWED, grpc),
         latency("Envoy's gRPC", TOLERANT_ONE_AT_A_TIME, grpc),
