@@ -95,7 +95,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [cluster, simulation, third-party, ways-in, manual, mutations, model, chaos, backup, throttled-join, keys, overload, seeds, scale, fuzz, otlp, client, nextjs, java, lowest-versions, release, upgrade, systemd, go-race, container, kubernetes, power-cut, arm64, macos, soak, rehearsal, litellm]
+        stage: [cluster, simulation, third-party, ways-in, manual, mutations, model, chaos, backup, throttled-join, keys, overload, seeds, scale, fuzz, otlp, client, nextjs, java, lowest-versions, release, upgrade, systemd, install, go-race, container, kubernetes, power-cut, arm64, macos, soak, rehearsal, litellm]
     runs-on: ubuntu-latest
     # Some stages run tools/build-release, which compiles everything twice.
     timeout-minutes: 150

@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2154
-# The stages `systemd`, `container` and `kubernetes`.
+# The stages `systemd`, `install`, `container` and `kubernetes`.
 # tools/test reads this file, and provides the variables and functions that are not defined here.
 
 # run_deployment NAME PART...: runs tests/deployments/NAME.py on packages of a release build. The
@@ -21,6 +21,18 @@ run_deployment() {
 
 stage_systemd() {
   run_deployment systemd systemd
+}
+
+stage_install() {
+  if ! unshare --net ip link set lo up; then
+    cannot_run "the install stage, which needs root and iproute2"
+    return
+  fi
+  require "the programs of the install stage" tools/internal/install-deployment-programs || return
+  build_release || return
+  rm -rf target/deployments/packages
+  step tools/release --binaries "$target/pgo" --out target/deployments/packages tarball || return
+  step python3 -B tests/deployments/install.py
 }
 
 stage_container() {
