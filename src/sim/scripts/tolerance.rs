@@ -126,7 +126,8 @@ fn no_faults(world: &mut World) {
         let mut total = Tally::default();
         for caller in callers.iter().cycle().take(30) {
             total = add(total, caller.check(&keys(), 1).await);
-            sleep(100).await;
+            // Each check finds the previous grant reported and copied.
+            sleep(250).await;
         }
         total
     });
