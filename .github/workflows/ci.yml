@@ -95,7 +95,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [cluster, simulation, third-party, ways-in, manual, mutations, model, chaos, backup, throttled-join, keys, overload, seeds, scale, fuzz, otlp, client, nextjs, java, lowest-versions, release, upgrade, systemd, install, go-race, container, kubernetes, power-cut, arm64, macos, soak, rehearsal, litellm]
+        stage: [cluster, simulation, third-party, sdks, ways-in, manual, mutations, model, chaos, throttled-join, keys, overload, seeds, fuzz, otlp, client, release, upgrade, systemd, install, container, kubernetes, power-cut, arm64, macos, soak]
     runs-on: ubuntu-latest
     # Some stages run tools/build-release, which compiles everything twice.
     timeout-minutes: 150
@@ -118,15 +118,11 @@ jobs:
         with:
           name: fuzz-failures
           path: target/fuzz/*-*
-      - name: Keep the samples and their plot
+      - name: Keep the samples, the application's record and the logs
         if: always() && matrix.stage == 'soak'
         uses: actions/upload-artifact@v4
         with:
           name: soak
-          path: target/test-logs/soak.*
-      - name: Keep the application's record and the logs
-        if: always() && matrix.stage == 'rehearsal'
-        uses: actions/upload-artifact@v4
-        with:
-          name: rehearsal
-          path: target/test-logs/rehearsal
+          path: |
+            target/test-logs/soak.csv
+            target/test-logs/rehearsal

@@ -281,6 +281,12 @@ mod scaling {
     fn flat_cost() {
         crate::assert_passes("--scenario flat-cost --slots 512 --seed 0");
     }
+
+    #[test]
+    #[ignore = "takes long (tools/test --slow simulation)"]
+    fn sixty_nodes() {
+        crate::assert_passes("--scenario sixty-nodes --slots 1024 --seeds 2 --jobs 1");
+    }
 }
 
 mod zones {

@@ -1,6 +1,4 @@
 //! `ratelimitctl backup`, `cluster init --restore` and `restore`.
-//!
-//! `RATELIMIT_TEST_OVERRIDES=100000` sets the number of overrides in the cluster's backup.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -37,9 +35,7 @@ const CUSTOMERS: usize = 40;
 
 const REQUESTS_IN_FLIGHT: usize = 200;
 
-fn override_count() -> u64 {
-    std::env::var("RATELIMIT_TEST_OVERRIDES").map_or(3000, |count| count.parse().unwrap())
-}
+const OVERRIDES: u64 = 100_000;
 
 /// Returns what a command prints, after checking its exit code.
 fn ctl(cluster: &Cluster, node: usize, command: &str, expected_exit: i32) -> String {
@@ -138,7 +134,7 @@ async fn three_nodes_under_load_are_restored_into_five() {
     let mut old = Cluster::start_replicated(3, 3, POLICIES).await;
     old.wait_in_sync().await;
     let client = old.client_as_admin().await;
-    set_overrides(&client, override_count()).await;
+    set_overrides(&client, OVERRIDES).await;
     set_quotas(&client).await;
     let load: tokio::task::JoinSet<()> = customers()
         .map(|key| check_forever(client.clone(), key))
@@ -182,7 +178,7 @@ async fn three_nodes_under_load_are_restored_into_five() {
     // The founder has read the file, but the others must have everything too.
     new.kill(0);
     let client = new.client_as_admin().await;
-    assert_overrides_apply(&client, override_count()).await;
+    assert_overrides_apply(&client, OVERRIDES).await;
     for (customer, restored) in quota_usage(&client).await.into_iter().enumerate() {
         let bounds = at_start[customer]..=at_end[customer];
         assert!(

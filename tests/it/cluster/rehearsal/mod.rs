@@ -36,7 +36,7 @@ const ROUND: Duration = Duration::from_mins(15);
 const MAX_PRINTED_VIOLATIONS: usize = 50;
 
 #[test]
-#[ignore = "needs a quiet machine (tools/test --slow rehearsal)"]
+#[ignore = "takes long (tools/test --slow soak)"]
 fn limits_hold_while_an_operator_follows_the_manual() {
     let duration = duration_from_env("RATELIMIT_REHEARSAL_SECONDS", ROUND);
     let logs = create_log_directory();

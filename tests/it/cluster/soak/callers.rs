@@ -236,7 +236,6 @@ impl Round<'_> {
 
             let sent_ns = now_ns();
             let results = client.check_batch(checks).await;
-            self.shared.tally.add_latency(now_ns() - sent_ns);
 
             let records: Vec<_> = results
                 .iter()

@@ -20,7 +20,7 @@ pub(super) fn growth(series: &[u64]) -> u64 {
 }
 
 /// The value that `percent` of the values are below. There must be at least one.
-pub(super) fn percentile(values: &[u64], percent: usize) -> u64 {
+fn percentile(values: &[u64], percent: usize) -> u64 {
     let mut sorted = values.to_vec();
     sorted.sort_unstable();
     sorted[sorted.len() * percent / 100]

@@ -69,7 +69,7 @@ impl Process {
 type Processes = Arc<Mutex<[Option<Process>; NODES]>>;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a quiet machine (tools/test --slow soak)"]
+#[ignore = "takes long (tools/test --slow soak)"]
 async fn limits_hold_and_resources_level_off() {
     let duration = duration_from_env("RATELIMIT_SOAK_SECONDS", DEFAULT_DURATION);
     let mut cluster = Cluster::start_with(NODES, 3, &callers::policies(0), SETTINGS).await;
@@ -79,8 +79,8 @@ async fn limits_hold_and_resources_level_off() {
     let tally = Arc::new(Tally::default());
 
     let callers = Callers::start(&cluster, &processes, &tally).await;
-    let csv = Path::new(env!("CARGO_TARGET_TMPDIR")).join("soak.csv");
-    let recording = samples::record(csv, duration, Arc::clone(&processes), Arc::clone(&tally));
+    let csv = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("test-logs/soak.csv");
+    let recording = samples::record(csv, duration, Arc::clone(&processes));
     let recording = tokio::spawn(recording);
     restart_nodes(&mut cluster, &processes, duration).await;
     let samples = recording.await.unwrap();

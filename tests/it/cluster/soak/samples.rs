@@ -1,19 +1,15 @@
-//! Measures the nodes from outside, and writes the CSV file from which `plot.gnuplot` draws.
+//! Measures the nodes from outside, and writes the samples to a CSV file.
 
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_engine::clock::mono_now;
 use tokio::time::sleep;
 
-use super::growth::percentile;
-use super::tally::Tally;
 use super::{NODES, Process, Processes};
-use crate::support::Counts;
 
 /// Does not divide a minute, so that the samples see each phase of the checkpoints and quotas.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(7);
@@ -85,27 +81,14 @@ pub(super) struct Sample {
     elapsed: Duration,
     /// By node, and then in the order of [`Resource::ALL`].
     usage: [[Option<u64>; Resource::ALL.len()]; NODES],
-    /// Of the batches since the previous sample.
-    median_latency_us: Option<u64>,
-    p99_latency_us: Option<u64>,
-    /// Since the start.
-    counts: Counts,
 }
 
 impl Sample {
-    fn take(elapsed: Duration, processes: &Processes, tally: &Tally) -> Self {
+    fn take(elapsed: Duration, processes: &Processes) -> Self {
         let processes = processes.lock().clone();
         let usage = processes
             .map(|process| Resource::ALL.map(|resource| resource.measure(process.as_ref()?)));
-        let latencies = tally.take_latencies_us();
-        let latency = |percent| (!latencies.is_empty()).then(|| percentile(&latencies, percent));
-        Self {
-            elapsed,
-            usage,
-            median_latency_us: latency(50),
-            p99_latency_us: latency(99),
-            counts: tally.total(),
-        }
+        Self { elapsed, usage }
     }
 
     /// Returns `None` if the node was down.
@@ -115,15 +98,7 @@ impl Sample {
 
     /// The name and value of each column.
     fn columns(&self) -> Vec<(String, Option<u64>)> {
-        let of_callers = [
-            ("seconds", Some(self.elapsed.as_secs())),
-            ("granted", Some(self.counts.granted)),
-            ("denied", Some(self.counts.denied)),
-            ("failed", Some(self.counts.failed)),
-            ("median_latency_us", self.median_latency_us),
-            ("p99_latency_us", self.p99_latency_us),
-        ];
-        let mut columns = Vec::from(of_callers.map(|(name, value)| (name.to_owned(), value)));
+        let mut columns = vec![("seconds".to_owned(), Some(self.elapsed.as_secs()))];
         for resource in Resource::ALL {
             for node in 0..NODES {
                 columns.push((resource.column(node), self.usage(node, resource)));
@@ -133,21 +108,16 @@ impl Sample {
     }
 }
 
-/// Takes samples for `duration`. Each is written at once, so that a run can be watched, and so that
-/// one that fails can be plotted.
-pub(super) async fn record(
-    csv: PathBuf,
-    duration: Duration,
-    processes: Processes,
-    tally: Arc<Tally>,
-) -> Vec<Sample> {
+/// Takes samples for `duration`. Each is written at once, so that a run that fails leaves them too.
+pub(super) async fn record(csv: PathBuf, duration: Duration, processes: Processes) -> Vec<Sample> {
+    fs::create_dir_all(csv.parent().unwrap()).unwrap();
     let mut csv = File::create(csv).unwrap();
     let mut samples = Vec::new();
     let started = mono_now();
     let elapsed = || mono_now().since(started);
     while elapsed() < duration {
         sleep(SAMPLE_INTERVAL).await;
-        let sample = Sample::take(elapsed(), &processes, &tally);
+        let sample = Sample::take(elapsed(), &processes);
         let (names, values): (Vec<_>, Vec<_>) = sample.columns().into_iter().unzip();
         if samples.is_empty() {
             writeln!(csv, "{}", names.join(",")).unwrap();

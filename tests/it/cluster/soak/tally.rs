@@ -1,4 +1,4 @@
-//! Counts what the callers were told, and how long they waited.
+//! Counts what the callers were told.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,33 +17,12 @@ const MIN_DECIDED_PERCENT: u64 = 1;
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     counts: Mutex<BTreeMap<Caller, Counts>>,
-    latencies_us: Mutex<Vec<u64>>,
 }
 
 impl Tally {
     pub(super) fn count(&self, caller: Caller, outcome: Outcome) {
         let mut counts = self.counts.lock();
         counts.entry(caller).or_default().count(outcome);
-    }
-
-    pub(super) fn add_latency(&self, latency_ns: u64) {
-        self.latencies_us.lock().push(latency_ns / 1000);
-    }
-
-    /// Returns the latencies since the last call.
-    pub(super) fn take_latencies_us(&self) -> Vec<u64> {
-        std::mem::take(&mut self.latencies_us.lock())
-    }
-
-    /// The counts of all callers together.
-    pub(super) fn total(&self) -> Counts {
-        let mut total = Counts::default();
-        for counts in self.counts.lock().values() {
-            total.granted += counts.granted;
-            total.denied += counts.denied;
-            total.failed += counts.failed;
-        }
-        total
     }
 
     /// Asserts that every caller was served and has reached its limit. Otherwise, a cluster that
