@@ -30,6 +30,7 @@ litellm.disable_token_counter = True
 
 # These cost nothing. LiteLLM adds most of them to the request by itself.
 PROXY_FIELDS = {
+    "_litellm_stream_usage_injected",
     "_litellm_strip_stream_usage",
     "client_side_timeout",
     "litellm_call_id",
