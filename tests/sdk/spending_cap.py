@@ -312,11 +312,10 @@ class SpendingCapTests:
     async def each_call_counts_what_the_table_says(self):
         calls = CALLS + [("unreported", fields, None) for fields in ORDINARY_FIELDS]
         if self._is_litellm:
-            # The hook sees neither a redirect nor where each choice ends. The URL is fixed.
-            unseen = [("short", {**STREAM, "n": 2}, BILL), ("redirect", {}, ESTIMATE)]
-            calls = [call for call in calls if call not in unseen and call[0] not in self._bad_urls]
-            calls = [call for call in calls if call[0] != "corrupt"]  # It reads no error's code.
-            calls += [("long", {"model": "gpt-4.1-nano"}, BILL), (*unseen[0][:2], ESTIMATE)]
+            # The hook sees neither a redirect nor an error's code. The URL is fixed.
+            unseen = {"redirect", "corrupt", *self._bad_urls}
+            calls = [call for call in calls if call[0] not in unseen]
+            calls.append(("long", {"model": "gpt-4.1-nano"}, BILL))
 
         async def check(team, behaviour, fields, outcome):
             if url := self._bad_urls.get(behaviour):
