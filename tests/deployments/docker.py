@@ -57,8 +57,12 @@ def start_engine():
         "dns": ["127.0.0.1"],
     }
     (directory / "daemon.json").write_text(json.dumps(settings))
-    # containerd creates a directory for its plugins in /opt.
-    run(["mount", "-t", "tmpfs", "tmpfs", "/opt"])
+    # containerd creates a directory for its plugins in /opt, where Python may be installed too.
+    upper, work = directory / "opt-upper", directory / "opt-work"
+    upper.mkdir()
+    work.mkdir()
+    layers = f"lowerdir=/opt,upperdir={upper},workdir={work}"
+    run(["mount", "-t", "overlay", "-o", layers, "overlay", "/opt"])
     start_daemon(
         "dockerd", ["dockerd", "--config-file", directory / "daemon.json", "--oom-score-adjust=0"]
     )
