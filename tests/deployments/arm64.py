@@ -96,7 +96,7 @@ class Node:
     def assert_running(self):
         assert self.process.poll() is None, f"the node in {self.directory} has exited"
 
-    def ask(self, *arguments):
+    def ask(self, *arguments, exit_codes=(0,)):
         """Returns the output of a command of the CLI, which is repeated during an outage."""
 
         def answer():
@@ -105,7 +105,7 @@ class Node:
             is_unavailable = result.returncode == 3
             if is_unavailable:
                 return None
-            assert result.returncode == 0, f"{arguments}: {result.stdout}{result.stderr}"
+            assert result.returncode in exit_codes, f"{arguments}: {result.stdout}{result.stderr}"
             return json.loads(result.stdout)
 
         return eventually(f"{self.address} answers {arguments}", answer)
@@ -149,7 +149,10 @@ def restore_backup(processor, fixtures, directory):
 
 def assert_policies_and_overrides(node, fixtures):
     # This exits with 1 if the file differs from the active policies.
-    node.ask("policy", "diff", fixtures / "limits.toml")
+    diff = node.ask("policy", "diff", fixtures / "limits.toml", exit_codes=(0, 1))
+    for change in diff["changes"]:
+        # Version 1 stored its default durability as if the file had named it.
+        assert_equal(change["details"], ["durability process → default"], change["policy"])
 
     plan = {"limits": ["7000/calendar-month"], "reset_day": 15, "timezone": "Europe/Berlin"}
     for place in PLACES:
