@@ -162,6 +162,9 @@ impl<'a, 'd> Events<'a, 'd> {
 
     /// `concepts/floods.md`. One key gets more checks than the nodes can decide. That is no fault, so
     /// it excuses no error of the application.
+    ///
+    /// Slots may move, because the flood's sender and the other nodes can take a node's cores away.
+    /// The stage `overload` keeps the sender off those cores, and there no slot may move.
     fn flood(&self) {
         let operator = self.operator;
         let json = |command: &str| -> Value {
@@ -171,14 +174,8 @@ impl<'a, 'd> Events<'a, 'd> {
             values.next().unwrap().unwrap()
         };
         let number = |value: &Value| value.as_u64().unwrap_or(0);
-        let hand_offs = || -> u64 {
-            let nodes = operator.endpoints().into_iter();
-            let statuses = nodes.map(|node| json(&format!("status --node {node}")));
-            statuses.map(|it| it["freezes"].as_u64().unwrap()).sum()
-        };
 
         operator.run(&format!("ratelimitctl reset {FLOODED_KEY}"));
-        let hand_offs_before = hand_offs();
         let report = json(FLOOD);
         let allowed = number(&report["allowed"]);
         let errors = &report["errors_by_kind"];
@@ -187,7 +184,6 @@ impl<'a, 'd> Events<'a, 'd> {
         ));
         assert!(number(&errors["key_overloaded"]) > 0, "that was no flood");
         assert!(allowed > 0, "the nodes have stopped deciding");
-        assert_eq!(hand_offs(), hand_offs_before, "load has moved slots");
 
         let used = number(&json(&format!("usage {FLOODED_KEY}"))["limits"][0]["used"]);
         assert!(used >= allowed, "only {used} permits are counted");
