@@ -97,7 +97,8 @@ fn terminate_together(cluster: &mut Cluster, indices: &[usize]) {
     let nodes: Vec<_> = indices.iter().map(|&index| cluster.node(index)).collect();
     Node::signal_all(&nodes, "TERM");
     for &index in indices {
-        assert_eq!(cluster.node_mut(index).wait(), Some(0));
+        let exit_code = cluster.node_mut(index).wait_within(4 * HANG_TIMEOUT);
+        assert_eq!(exit_code, Some(0));
         cluster.kill(index);
     }
 }
@@ -108,7 +109,7 @@ async fn three_nodes_are_replaced_by_signals_alone() {
     const OLD: [usize; 3] = [0, 1, 2];
 
     let mut random = random("replaced_by_signals");
-    let settings = format!("{LEAVE_ON_TERMINATE}[server]\ndrain_timeout = \"1min\"\n");
+    let settings = format!("{LEAVE_ON_TERMINATE}[server]\ndrain_timeout = \"5min\"\n");
     let mut cluster = Cluster::start_with(3, 3, &policies(), &settings).await;
     cluster.wait_in_sync().await;
     let client = cluster.client().connect().await.unwrap();

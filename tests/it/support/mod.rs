@@ -122,8 +122,12 @@ pub(crate) async fn until_available<T>(call: impl AsyncFn() -> Result<T, Error>)
 }
 
 /// Polls until `holds` returns true, and panics with `what` on timeout.
-pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = mono_now().plus(HANG_TIMEOUT);
+pub(crate) fn eventually(what: &str, holds: impl FnMut() -> bool) {
+    eventually_within(HANG_TIMEOUT, what, holds);
+}
+
+fn eventually_within(timeout: Duration, what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = mono_now().plus(timeout);
     while !holds() {
         assert!(mono_now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(5));

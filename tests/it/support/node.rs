@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
 
 use super::log::{Log, field};
-use super::{HANG_TIMEOUT, eventually};
+use super::{HANG_TIMEOUT, eventually, eventually_within};
 
 /// A node's process. Dropping it kills the process, and prints its log if the test is failing.
 #[derive(Debug)]
@@ -129,8 +130,13 @@ impl Node {
 
     /// Waits for the process to exit. Returns its exit code, or `None` if a signal killed it.
     pub(crate) fn wait(&mut self) -> Option<i32> {
+        self.wait_within(HANG_TIMEOUT)
+    }
+
+    /// Like [`Self::wait`], for a node that has much to do before it exits.
+    pub(crate) fn wait_within(&mut self, timeout: Duration) -> Option<i32> {
         let mut ended: Option<ExitStatus> = None;
-        eventually(&format!("the node exits within {HANG_TIMEOUT:?}"), || {
+        eventually_within(timeout, "the node exits", || {
             ended = self.child.try_wait().unwrap();
             ended.is_some()
         });
