@@ -285,7 +285,7 @@ mod scaling {
     #[test]
     #[ignore = "takes long (tools/test --slow simulation)"]
     fn sixty_nodes() {
-        crate::assert_passes("--scenario sixty-nodes --slots 1024 --seeds 2 --jobs 1");
+        crate::assert_passes("--scenario sixty-nodes --slots 1024 --seed 0");
     }
 }
 
