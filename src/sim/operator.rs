@@ -11,7 +11,7 @@ use ratelimit_cluster::overview::{
     ClusterPoller, ClusterSnapshot, Finding, Health, NextStep, NodeRef, Recovery,
 };
 use ratelimit_core::protocol::admin::{NodeCommand, NodeState};
-use ratelimit_core::types::{NodeId, Slot};
+use ratelimit_core::types::{NodeId, Slot, SlotConfig};
 
 use crate::hardware::network::MachineId;
 use crate::machine::Crash;
@@ -283,13 +283,28 @@ fn is_irreplaceable(lost: &NodeRef, world: &World) -> bool {
         })
     };
     Slot::all().any(|slot| {
-        world.chosen(slot).is_some_and(|chosen| {
+        newest_config(slot, world).is_some_and(|chosen| {
             let replicas = chosen.replicas.as_slice().iter();
             let others = replicas.filter(|&&node| node != lost);
             let complete = others.filter(|&&node| is_complete(node, slot)).count();
             chosen.replicas.contains(lost) && complete < chosen.replicas.quorum()
         })
     })
+}
+
+/// The configuration that the nodes must continue from.
+///
+/// After an unnoticed restore, [`World::chosen`] forgets the configurations that the restored node
+/// has forgotten, until one is served again. Other nodes may still know them.
+fn newest_config(slot: Slot, world: &World) -> Option<SlotConfig> {
+    let machines = world.machines().into_iter();
+    let running = machines.filter(|&id| world.node(id).is_some());
+    let stored = running.filter_map(|id| {
+        let disk = world.machine(id).disk().borrow();
+        disk.synced_acceptor_state(slot).chosen
+    });
+    let known = stored.chain(world.chosen(slot));
+    known.max_by_key(|config| config.version)
 }
 
 fn remove(node: &NodeRef, endpoint: Option<MachineId>, world: &World) {

@@ -72,6 +72,13 @@ mod random_faults {
     fn more_seeds() {
         crate::assert_passes("--scenario random --from 5 --seeds 7 --jobs 1");
     }
+
+    /// A node becomes a replica, and is restored to before that while it has one of two copies.
+    #[test]
+    #[ignore = "takes long (tools/test --slow simulation)"]
+    fn a_restored_node_that_forgot_a_slot_is_removed() {
+        crate::assert_passes("--scenario random --seed 2650717");
+    }
 }
 
 /// Operations while a fault lasts, on three to seven nodes.
