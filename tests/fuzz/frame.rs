@@ -10,15 +10,15 @@ use ratelimit_core::protocol::replication::ReplicaFrame;
 use ratelimit_core::protocol::snapshot::SnapshotRequest;
 use serde::Serialize;
 
-/// If `$body` is a valid `$message`, then encoding and decoding that gives an equal message. The
+/// If `$decode` accepts `$body`, then encoding and decoding that gives an equal message. The
 /// bytes may differ, because a varint has several encodings.
 ///
 /// This is a macro because some messages borrow from their bytes.
 macro_rules! assert_round_trip {
-    ($message:ty, $body:expr) => {
-        if let Ok(message) = decode::<$message>($body) {
+    ($decode:expr, $body:expr) => {
+        if let Ok(message) = $decode($body) {
             let encoded = encode_body(&message);
-            assert_eq!(decode::<$message>(&encoded), Ok(message));
+            assert_eq!($decode(&encoded), Ok(message));
         }
     };
 }
@@ -31,13 +31,13 @@ pub(crate) fn fuzz_frames(stream: &[u8]) {
 
     for body in frames.iter().flatten() {
         assert_reads_client_messages(body);
-        assert_round_trip!(Hello, body);
-        assert_round_trip!(Request<'_>, body);
-        assert_round_trip!(Response, body);
-        assert_round_trip!(AdminRequest<'_>, body);
-        assert_round_trip!(PeerHello, body);
-        assert_round_trip!(ReplicaFrame, body);
-        assert_round_trip!(SnapshotRequest, body);
+        assert_round_trip!(decode_extensible::<Hello>, body);
+        assert_round_trip!(decode::<Request<'_>>, body);
+        assert_round_trip!(decode::<Response>, body);
+        assert_round_trip!(decode_extensible::<AdminRequest<'_>>, body);
+        assert_round_trip!(decode::<PeerHello>, body);
+        assert_round_trip!(decode::<ReplicaFrame>, body);
+        assert_round_trip!(decode::<SnapshotRequest>, body);
     }
 }
 
