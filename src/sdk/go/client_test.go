@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -16,6 +17,18 @@ import (
 
 	"distributed-rate-limiter/ratelimit"
 )
+
+// checkHotKey repeats a check that a busy node has shed, and so has not counted.
+func checkHotKey(t *testing.T, client *ratelimit.Client, policy, key string) (ratelimit.Decision, error) {
+	for {
+		d, err := client.Check(t.Context(), policy, key)
+		refusal, ok := errors.AsType[*ratelimit.Error](err)
+		if !ok || refusal.Code != "key-overloaded" {
+			return d, err
+		}
+		time.Sleep(time.Second)
+	}
+}
 
 func TestConcurrentChecksAreBatchedAndEachGetsItsOwnAnswer(t *testing.T) {
 	relay := newRelay(t)
@@ -30,14 +43,14 @@ func TestConcurrentChecksAreBatchedAndEachGetsItsOwnAnswer(t *testing.T) {
 			}
 		})
 		wg.Go(func() {
-			if d, err := client.Check(t.Context(), "five", key); err != nil {
+			if d, err := checkHotKey(t, client, "five", key); err != nil {
 				t.Error(err)
 			} else if d.Allowed {
 				allowed.Add(1)
 			}
 		})
 		wg.Go(func() {
-			if _, err := client.Check(t.Context(), "missing", key); !strings.Contains(fmt.Sprint(err), "unknown-policy") {
+			if _, err := checkHotKey(t, client, "missing", key); !strings.Contains(fmt.Sprint(err), "unknown-policy") {
 				t.Errorf("got error %v, want unknown-policy", err)
 			}
 		})

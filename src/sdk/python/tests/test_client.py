@@ -121,10 +121,21 @@ def test_an_invalid_cost_fails_alone(cluster: Cluster, key: str, cost: Any) -> N
     asyncio.run(main())
 
 
+async def check_hot_key(client: AsyncClient, policy: str, key: str) -> drl.Decision:
+    """Repeats a check that a busy node has shed, and so has not counted."""
+    while True:
+        try:
+            return await client.check(policy, key)
+        except drl.InvalidRequestError as error:
+            if error.code != "key-overloaded":
+                raise
+        await asyncio.sleep(1)
+
+
 def test_batches_stay_within_the_nodes_limits(cluster: Cluster, key: str) -> None:
     async def main() -> None:
         async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
-            await asyncio.gather(*(client.check("load", key) for _ in range(2500)))
+            await asyncio.gather(*(check_hot_key(client, "load", key) for _ in range(2500)))
             assert (await client.usage("load", key)).limits[0].used == 2500
 
     asyncio.run(main())

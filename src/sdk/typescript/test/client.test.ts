@@ -3,7 +3,7 @@ import { getEventListeners } from "node:events";
 import { readFileSync } from "node:fs";
 import net from "node:net";
 import { after, describe, test } from "node:test";
-import { setImmediate } from "node:timers/promises";
+import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 import {
   type Check,
   Client,
@@ -90,11 +90,23 @@ const client = connect();
 const used = async (policy: string, key: string) =>
   (await client.usage(policy, key)).limits[0]?.used;
 
+/** Repeats a check that a busy node has shed, and so has not counted. */
+async function checkHotKey(client: Client, policy: string, key: string) {
+  for (;;) {
+    try {
+      return await client.check(policy, key);
+    } catch (error) {
+      if (!(error instanceof RateLimiterError && error.code === "key-overloaded")) throw error;
+    }
+    await sleep(1000);
+  }
+}
+
 describe("batching", () => {
   test("calls of one turn share requests, within the node's limits", async (t) => {
     const tap = await relay(t, node);
     const batching = connect(tap.url);
-    const decisions = await times(3000, () => batching.check("tokens", "batched"));
+    const decisions = await times(3000, () => checkHotKey(batching, "tokens", "batched"));
     assert.equal(decisions.filter((decision) => decision.allowed).length, 1000);
     assert.equal(tap.requests[0], "POST /v1/batch");
     assert.ok(tap.requests.length < 100, `${tap.requests.length} requests`);
