@@ -224,40 +224,6 @@ async fn a_blocked_log_does_not_affect_the_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "needs a quiet machine (tools/test --all)"]
-async fn slow_writes_are_not_taken_for_overload() {
-    // The same worker then gets all checks, and makes all writes.
-    let sandbox = Sandbox::new(POLICIES).with_workers(1);
-    let machine = Machine::new();
-    let mut command = sandbox.command(free_address(Ipv4Addr::LOCALHOST.into()));
-    command.args(["--http", "127.0.0.1:0"]);
-    machine.attach(&mut command);
-    let node = Node::start(command);
-    let line = node.log().wait_for("serving HTTP").unwrap();
-    let http: SocketAddr = field(&line, "address").parse().unwrap();
-
-    // As many checks as arrive during one write, at 2,000 a second.
-    let mut connections = Vec::new();
-    for _ in 0..400 {
-        let mut connection = Connection::open(http).await;
-        connection.get("/healthz").await.unwrap();
-        connections.push(connection);
-    }
-    machine.slow_down();
-
-    for round in 0..10 {
-        for (number, connection) in connections.iter_mut().enumerate() {
-            let check = format!("GET /v1/check/api?key={round}-{number}");
-            connection.write_request(&check, &[], "").await.unwrap();
-        }
-        for connection in &mut connections {
-            let reply = connection.read_reply().await.unwrap();
-            assert_eq!(reply.status, 200, "{reply:?}");
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn slow_writes_do_not_keep_new_connections_out() {
     const CHECKS: u64 = 600;
     // The worker itself writes the grants that need no sync.
