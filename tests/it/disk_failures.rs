@@ -173,6 +173,8 @@ fn a_dangling_symlink_is_reported_as_such() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_node_stops_granting_when_its_directory_is_deleted() {
     let sandbox = Sandbox::new(POLICIES);
+    // A checkpoint that is under way would report its own missing file first.
+    sandbox.write_settings("log.format = 'json'\nstorage.checkpoint_interval = '1hour'\n");
     let mut node = sandbox.start();
     let api_client = client(&sandbox, &node).await;
     assert!(api_client.check("api", "key").await.unwrap().allowed);
