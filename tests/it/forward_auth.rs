@@ -10,6 +10,7 @@ const BY_ADDRESS: &str = "/v1/forward-auth/policy=api&key_from=client-address";
 /// These are meant for callers of `/v1/check`.
 const NODE_SETTINGS: &str = "[http]
     listen = '127.0.0.1:0'
+    timeout = '1min'
     deny_status = 418
     key_from = 'header:x-user'
 ";

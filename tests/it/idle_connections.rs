@@ -8,7 +8,8 @@ use crate::support::{
     HANG_TIMEOUT, Node, Sandbox, connected, eventually, field, now_ns, wrap_command,
 };
 
-const POLICY: &str = "[policy.api]\nlimit = \"1000000/hour\"\n";
+/// The Redis port has a fixed timeout, so no check may wait for a sync.
+const POLICY: &str = "[policy.api]\nlimit = \"1000000/hour\"\ndurability = \"process\"\n";
 
 const IDLE: usize = 10_000;
 

@@ -17,7 +17,9 @@ struct Setup(Sandbox);
 
 impl Setup {
     fn new() -> Self {
-        let setup = Self(Sandbox::new("[policy.api]\nlimit = \"100/hour\"\n"));
+        // The Redis port has a fixed timeout, so no check may wait for a sync.
+        let policies = "policy.api = { limit = '100/hour', durability = 'process' }";
+        let setup = Self(Sandbox::new(policies));
         fs::write(setup.file("alice"), ALICE).unwrap();
         fs::write(setup.file("bob"), BOB).unwrap();
         setup
