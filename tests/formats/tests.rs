@@ -5,7 +5,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::*;
 
 /// The checksum of each published version's directory, from `v1` on. Only ever append to it.
-const FROZEN: &[u64] = &[0x108e_1c50_f86e_ac6f];
+const FROZEN: &[u64] = &[0x108e_1c50_f86e_ac6f, 0xf896_fbc3_172d_1400];
 
 /// Adds the fixtures and the vectors' bytes. Meanings are left out, so that fields can be renamed.
 fn add_to_checksum(path: &Path, checksum: &mut Xxh3) {

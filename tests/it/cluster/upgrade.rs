@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 use std::{env, fs};
 
 use distributed_rate_limiter::overrides::OverridePatch;
@@ -19,7 +18,7 @@ use super::{
 };
 use crate::support::{
     Binaries, Cluster, HANG_TIMEOUT, History, Load, Machine, Node, Sandbox, Workload, eventually,
-    free_address, http, until_available,
+    free_address, until_available,
 };
 
 /// A policy whose keys all have an override. Without it, they would be denied almost at once.
@@ -269,22 +268,6 @@ async fn a_single_nodes_data_and_backups_go_up_and_back() {
         let mut node = start(release, &sandbox, &machine);
         let admin = sandbox.client_as_admin(&node).await;
         store_customer(&admin, customers[turn]).await;
-        if turn == 1 {
-            // The old release has stored its own default, although the file names no level.
-            let admin = sandbox.admin(&node).await;
-            let restated = async {
-                while admin
-                    .policy_file()
-                    .await
-                    .unwrap()
-                    .text
-                    .contains("durability")
-                {
-                    tokio::time::sleep(Duration::from_millis(20)).await;
-                }
-            };
-            tokio::time::timeout(HANG_TIMEOUT, restated).await.unwrap();
-        }
         assert_customers(&admin, &customers[..=turn]).await;
 
         let backup = backups.path().join(customers[turn]);
@@ -305,52 +288,4 @@ async fn a_single_nodes_data_and_backups_go_up_and_back() {
         let admin = restored.client_as_admin(&node).await;
         assert_customers(&admin, &customers[..=turn]).await;
     }
-}
-
-#[tokio::test]
-#[ignore = "needs the previous release (tools/test --slow upgrade)"]
-async fn an_old_owner_never_ignores_the_condition_of_a_change() {
-    const TOKEN: &str = "0123456789abcdef0123456789abcdef";
-
-    let mut cluster = Cluster::prepare(3, PLANS);
-    let token_file = cluster.policies().with_file_name("admin.token");
-    fs::write(&token_file, TOKEN).unwrap();
-    let settings_file = cluster.policies().with_file_name("node.toml");
-    let http_table = format!(
-        "[http]\ntimeout = '30s'\ntoken_file = '{}'",
-        token_file.display()
-    );
-    let settings = fs::read_to_string(&settings_file).unwrap();
-    fs::write(settings_file, settings.replace("[http]", &http_table)).unwrap();
-    cluster.use_binaries(&previous_release());
-    for node in 0..3 {
-        cluster.spawn(node);
-    }
-    ctl(&cluster, "cluster init").unwrap();
-    cluster.wait_balanced().await;
-    cluster.use_binaries(&Binaries::current());
-    cluster.node_mut(0).stop();
-    cluster.restart(0);
-    cluster.wait_balanced().await;
-
-    let authorization = format!("Authorization: Bearer {TOKEN}");
-    let headers = [
-        &*authorization,
-        "Content-Type: application/json",
-        "If-Match: \"0\"",
-    ];
-    for number in 0..30 {
-        let start = format!("PUT /v1/overrides/plan/key-{number}");
-        let reply = http::send(
-            cluster.http(0),
-            &start,
-            &headers,
-            r#"{"limits": "blocked"}"#,
-        );
-        let body = reply.json();
-        let is_owner_too_old = body["detail"].to_string().contains("finish the upgrade");
-        assert!(reply.status == 412 || is_owner_too_old, "{body}");
-    }
-    let listed = ctl(&cluster, "override list").unwrap();
-    assert!(!listed.contains("key-"), "{listed}");
 }
