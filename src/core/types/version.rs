@@ -18,11 +18,14 @@ impl ClusterVersion {
     /// A slot's quarantine can record a power loss, and a policy can have a tolerance.
     pub const V2: Self = Self(2);
 
+    /// The formats that are not frozen yet. `tests/formats/v3` has what they add.
+    pub const V3: Self = Self(3);
+
     /// The oldest version that this release supports.
     pub const OLDEST: Self = Self::V1;
 
     /// The newest version that this release supports.
-    pub const NEWEST: Self = Self::V2;
+    pub const NEWEST: Self = Self::V3;
 
     /// A next version that exists only in test builds, so that upgrades are tested before a release
     /// needs one.
