@@ -13,7 +13,7 @@ use ratelimit_core::policy::{
 use ratelimit_core::protocol::call;
 use serde_json::json;
 
-use super::conditions::precondition;
+use super::conditions::{apply_conditions, precondition};
 use super::keys::KeyRequest;
 use super::{ApiRequest, ApiResult, RestApi};
 use crate::auth::Permission;
@@ -111,7 +111,8 @@ async fn get(request: ApiRequest) -> ApiResult {
     };
     let TaggedOverrideBody { value, etag } = entry.into();
     let etag = etag.map(|etag| [(ETAG, etag)]);
-    Ok((etag, json(StatusCode::OK, &value)).into_response())
+    let response = (etag, json(StatusCode::OK, &value)).into_response();
+    apply_conditions(&request.headers, response, Problem::OverrideChanged)
 }
 
 fn parse_key<'a>(request: &'a ApiRequest, params: &[Param]) -> Result<KeyRequest<'a>, ApiError> {
@@ -217,9 +218,10 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
             .query(PARAMS)
             .json_response::<OverrideBody>(200, "The override")
             .header::<String>("ETag", "Identifies this override, for If-Match.")
+            .response(304, "The override still has the ETag in If-None-Match")
             .problems(&invalid)
             .problems(OUTAGE)
-            .problems(&[Problem::NoOverride]);
+            .problems(&[Problem::NoOverride, Problem::OverrideChanged]);
 
         conditional(&mut routes.add(Method::PUT, &path, put, api))
             .id("replaceOverride")

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
-use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_MATCH};
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 use http::{HeaderMap, Method, StatusCode};
 use ratelimit_config::{ConfigError, PolicyFile, Severity, render_policies};
 use ratelimit_core::policy::descriptors::DescriptorRules;
@@ -16,7 +16,7 @@ use ratelimit_core::runtime::containment::contain;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use super::conditions::EntityTags;
+use super::conditions::{EntityTags, apply_conditions};
 use super::{ApiRequest, ApiResult, RestApi};
 use crate::auth::{Caller, Permission};
 use crate::http::bodies::{
@@ -24,7 +24,7 @@ use crate::http::bodies::{
 };
 use crate::http::openapi::RestOperation as _;
 use crate::http::problem::{ApiError, PROBLEM_JSON, Problem};
-use crate::http::request::Param;
+use crate::http::request::{Param, bad_request};
 use crate::http::response;
 use crate::http::routes::Routes;
 
@@ -44,12 +44,15 @@ async fn get(request: ApiRequest) -> ApiResult {
         .call_node(call::admin::active_policies())
         .await?;
     let tag = entity_tag(active.tag());
-    if !request.caller.is_limited() {
-        return Ok(policy_file(tag, active.text));
-    }
-    // A weak tag never satisfies `If-Match`, so this part cannot replace the whole file by mistake.
-    let part = to_canonical(active.text, request.caller).await?;
-    Ok(policy_file(format!("W/{tag}"), part))
+    let response = if request.caller.is_limited() {
+        // A weak tag never satisfies `If-Match`, so this part cannot replace the whole file by
+        // mistake.
+        let part = to_canonical(active.text, request.caller).await?;
+        policy_file(format!("W/{tag}"), part)
+    } else {
+        policy_file(tag, active.text)
+    };
+    apply_conditions(&request.headers, response, Problem::PoliciesChanged)
 }
 
 /// `PUT /v1/policies`. The body may have any content type, because few clients know TOML's.
@@ -160,6 +163,11 @@ fn entity_tag(tag: PolicyTag) -> String {
 /// Reads `If-Match` (RFC 9110, section 13.1.1) as a list of tags, or as `None` for `*`. Weak and
 /// foreign tags match nothing, and are left out.
 fn expected_tags(headers: &HeaderMap) -> Result<Option<Vec<PolicyTag>>, ApiError> {
+    if headers.contains_key(IF_NONE_MATCH) {
+        return Err(bad_request(
+            "a cluster always has a policy file, so send If-Match without If-None-Match",
+        ));
+    }
     match EntityTags::read(headers, &IF_MATCH) {
         None => Err(Problem::IfMatchRequired.with_detail(
             "send If-Match with the ETag of GET /v1/policies, or `*` to replace any version",
@@ -216,7 +224,8 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         .response(200, "The active policy file")
         .content::<String>(TOML)
         .header::<String>("ETag", "Identifies this version, for If-Match.")
-        .problems(&[Problem::BadRequest]);
+        .response(304, "The file still has the ETag in If-None-Match")
+        .problems(&[Problem::BadRequest, Problem::PoliciesChanged]);
 
     routes
         .add(Method::GET, "/v1/policies/history", history, api)

@@ -1,4 +1,4 @@
-//! Conditional changes of overrides, against a real node.
+//! Conditional requests, against a real node.
 
 use futures_util::future::join_all;
 use serde_json::json;
@@ -88,4 +88,48 @@ async fn a_condition_does_not_stand_in_for_a_token() {
     block(&node, "PUT", "stays", "If-None-Match: *").await;
     assert_eq!(node.send(DELETE, &["If-Match: *"]).await.status, 401);
     assert_eq!(node.send(READ, &[ADMIN]).await.status, 200);
+}
+
+#[tokio::test]
+async fn a_read_follows_its_conditions() {
+    let node = TestNode::start(POLICIES);
+    block(&node, "PUT", "first", "If-None-Match: *").await;
+    for read in [READ, "GET /v1/policies", "HEAD /v1/policies"] {
+        let reply = node.send(read, &[ADMIN]).await;
+        let tag = reply.header("etag").unwrap();
+        for (conditions, status) in [
+            (format!("If-None-Match: {tag}"), 304),
+            (format!("If-None-Match: \"0\", W/{tag}"), 304),
+            ("If-None-Match: *".to_owned(), 304),
+            ("If-None-Match: \"0\"".to_owned(), 200),
+            (format!("If-Match: \"0\", {tag}"), 200),
+            ("If-Match: *".to_owned(), 200),
+            (format!("If-Match: W/{tag}"), 412),
+            (format!("If-Match: \"0\"\r\nIf-None-Match: {tag}"), 412),
+        ] {
+            let reply = node.send(read, &[ADMIN, &conditions]).await;
+            assert_eq!(reply.status, status, "{read} {conditions}");
+            if status == 304 {
+                assert_eq!(reply.header("etag"), Some(tag));
+            }
+        }
+        assert_eq!(node.send(read, &["If-None-Match: *"]).await.status, 401);
+    }
+}
+
+#[tokio::test]
+async fn a_check_ignores_the_conditions_that_a_proxy_passes_on() {
+    let node = TestNode::start(POLICIES);
+    for condition in ["If-None-Match: *", "If-Match: \"0\""] {
+        let reply = node.send("GET /v1/check/api?key=k", &[condition]).await;
+        assert_eq!(reply.status, 200, "{condition}");
+    }
+}
+
+#[tokio::test]
+async fn an_upload_of_policies_does_not_ignore_if_none_match() {
+    let node = TestNode::start(POLICIES);
+    let head = format!("{ADMIN}\r\nIf-Match: *\r\nIf-None-Match: *");
+    let upload = with_body("PUT /v1/policies", &head, POLICIES);
+    assert_eq!(node.request(&upload).await.status, 400);
 }
