@@ -20,11 +20,11 @@ use serde_json::{Map, Value, json};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
-use super::EnvoyService;
 use super::messages::{
-    self, Entry, Kind, RateLimitDescriptor, RateLimitOverride, RateLimitRequest, RateLimitResponse,
-    Unit,
+    self, Entry, Kind, QuotaMode, RateLimitDescriptor, RateLimitOverride, RateLimitRequest,
+    RateLimitResponse, Unit,
 };
+use super::{EnvoyService, unknown_quota_mode};
 use crate::frontend::openapi::{Document, JSON};
 use crate::grpc::call::MAX_MESSAGE_BYTES;
 use crate::grpc::gateway::{GatewayError, NumberOrString, RawString, body_error, gateway_error};
@@ -66,10 +66,19 @@ async fn should_rate_limit(
         }
     };
 
+    let Some(mode) = quota_mode(&json) else {
+        service.counters.failures.record_invalid_json();
+        return error_response(&unknown_quota_mode());
+    };
+
     // A number that is out of range may come from an end user, as a size does.
-    let message = match to_message(json) {
+    let message = match to_message(json, mode) {
         Ok(message) => message,
-        Err(status) => return json_response(&service.refuse(0, &status)),
+        Err(status) => {
+            let mut refusal = service.refuse(0, &status);
+            refusal.set_quota_mode(mode);
+            return json_response(&refusal);
+        }
     };
 
     let metadata = MetadataMap::from_headers(head.headers);
@@ -111,6 +120,8 @@ struct JsonRequest {
     #[serde(alias = "hitsAddend")]
     #[schemars(range(min = 0, max = u32::MAX), extend("format" = "int64"))]
     hits_addend: Option<NumberOrString>,
+    #[serde(alias = "quotaMode")]
+    quota_mode: Option<NumberOrString>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -149,12 +160,22 @@ struct JsonLimit {
     unit: Option<NumberOrString>,
 }
 
-fn to_message(request: JsonRequest) -> Result<RateLimitRequest, Status> {
+/// Returns `None` if the request has an unknown mode.
+fn quota_mode(request: &JsonRequest) -> Option<QuotaMode> {
+    match &request.quota_mode {
+        None => Some(QuotaMode::Default),
+        Some(NumberOrString::String(name)) => QuotaMode::from_name(name),
+        Some(number) => QuotaMode::try_from(number.integer::<i32>()?).ok(),
+    }
+}
+
+fn to_message(request: JsonRequest, mode: QuotaMode) -> Result<RateLimitRequest, Status> {
     let descriptors = request.descriptors.into_iter().flatten();
     Ok(RateLimitRequest {
         domain: request.domain.unwrap_or_default(),
         descriptors: descriptors.map(descriptor).collect::<Result<_, _>>()?,
         hits_addend: unsigned(request.hits_addend, "hits_addend")?.unwrap_or(0),
+        quota_mode: mode.into(),
     })
 }
 
@@ -205,6 +226,9 @@ struct JsonResponse<'a> {
     dynamic_metadata: Option<Map<String, Value>>,
     #[schemars(extend("enum" = ["OK", "OVER_LIMIT"]))]
     overall_code: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    quota_mode: Option<&'static str>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     response_headers_to_add: Vec<JsonHeader<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -258,6 +282,7 @@ impl<'a> JsonResponse<'a> {
         Self {
             dynamic_metadata: response.dynamic_metadata.as_ref().map(struct_json),
             overall_code: response.overall_code().into(),
+            quota_mode: (response.quota_mode != 0).then(|| response.quota_mode().into()),
             response_headers_to_add: headers.collect(),
             statuses: response.statuses.iter().map(JsonStatus::new).collect(),
         }

@@ -19,6 +19,34 @@ pub(crate) struct RateLimitRequest {
     pub(crate) descriptors: Vec<RateLimitDescriptor>,
     #[prost(uint32, tag = "3")]
     pub(crate) hits_addend: u32,
+    #[prost(enumeration = "QuotaMode", tag = "4")]
+    pub(crate) quota_mode: i32,
+}
+
+/// `envoy.service.ratelimit.v3.QuotaMode`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Enumeration, IntoStaticStr)]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
+pub(crate) enum QuotaMode {
+    /// The same as `CheckAndConsume`.
+    Default = 0,
+    CheckAndConsume = 1,
+    /// Says whether the hits would fit, and counts nothing.
+    Check = 2,
+    /// Counts the hits, even beyond the limit.
+    Consume = 3,
+}
+
+impl QuotaMode {
+    pub(super) fn from_name(name: &str) -> Option<Self> {
+        [
+            Self::Default,
+            Self::CheckAndConsume,
+            Self::Check,
+            Self::Consume,
+        ]
+        .into_iter()
+        .find(|mode| <&str>::from(mode) == name)
+    }
 }
 
 /// `envoy.extensions.common.ratelimit.v3.RateLimitDescriptor`.
@@ -64,6 +92,9 @@ pub(crate) struct RateLimitResponse {
     pub(crate) response_headers_to_add: Vec<HeaderValue>,
     #[prost(message, optional, tag = "6")]
     pub(crate) dynamic_metadata: Option<Struct>,
+    /// The request's. A client takes any other value for an error.
+    #[prost(enumeration = "QuotaMode", tag = "8")]
+    pub(crate) quota_mode: i32,
 }
 
 /// `RateLimitResponse.DescriptorStatus`.

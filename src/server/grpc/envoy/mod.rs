@@ -11,6 +11,9 @@
 //! 3. If nothing was over its limit and nothing failed, negative hits are refunded from the oldest
 //!    grants. Callers should not refund hits that are older than the window, because newer grants
 //!    would be refunded instead.
+//!
+//! A request can ask for half of this with its [`QuotaMode`]. `CHECK` only reads the usage. Under
+//! `CONSUME`, all hits are charged, and refunds do not depend on the result.
 
 mod json;
 pub(crate) mod messages;
@@ -48,7 +51,7 @@ use tonic::{Request, Response, Status};
 pub(crate) use self::json::describe;
 pub(super) use self::json::json_routes;
 use self::messages::{
-    RateLimitDescriptor, RateLimitOverride, RateLimitRequest, RateLimitResponse, Unit,
+    QuotaMode, RateLimitDescriptor, RateLimitOverride, RateLimitRequest, RateLimitResponse, Unit,
 };
 pub(super) use self::proto::{GRPC_PATH, should_rate_limit};
 pub(super) use self::refusal::{Encoding, refuse_after_panic, refuse_json_after_panic};
@@ -115,9 +118,10 @@ impl EnvoyService {
         &self,
         request: Request<RateLimitRequest>,
     ) -> Result<Response<RateLimitResponse>, Status> {
-        let response = self.decide(&request).await.inspect_err(|status| {
+        let mut response = self.decide(&request).await.inspect_err(|status| {
             self.counters.failures.record_error(status);
         })?;
+        response.quota_mode = request.get_ref().quota_mode;
         Ok(response.into())
     }
 
@@ -169,7 +173,9 @@ impl EnvoyService {
                 return Ok(self.refuse(count, &error.into()));
             }
         }
-        let outcomes = self.execute(&actions, deadline).await?;
+        let outcomes = self
+            .execute(&actions, request.quota_mode(), deadline)
+            .await?;
         Ok(build_response(outcomes, domain.headers()))
     }
 
@@ -213,6 +219,7 @@ impl EnvoyService {
     async fn execute(
         &self,
         actions: &[DescriptorAction],
+        mode: QuotaMode,
         mut deadline: MonoTime,
     ) -> Result<Vec<DescriptorOutcome>, Status> {
         let mut reports = Vec::new();
@@ -247,7 +254,11 @@ impl EnvoyService {
             self.peek_all(&checks, GrpcCheck::cost, deadline).await
         } else {
             fail_on_error(&reported)?;
-            self.consume_all(&checks, deadline).await
+            if mode == QuotaMode::Check {
+                self.peek_all(&checks, GrpcCheck::cost, deadline).await
+            } else {
+                self.consume_all(&checks, deadline).await
+            }
         };
 
         let denied_now = !denied_early && decided.iter().any(is_over_limit);
@@ -256,7 +267,7 @@ impl EnvoyService {
         }
 
         // Step 3: refunds, unless the request is denied.
-        if denied_early || denied_now {
+        if (denied_early || denied_now) && mode != QuotaMode::Consume {
             self.replace_cost_errors(&checks, &mut decided, deadline)
                 .await;
         } else {
@@ -486,9 +497,15 @@ fn validate(request: &RateLimitRequest) -> Result<(), Status> {
         Err(Status::invalid_argument(
             "rate limit descriptor list must not be empty",
         ))
+    } else if QuotaMode::try_from(request.quota_mode).is_err() {
+        Err(unknown_quota_mode())
     } else {
         Ok(())
     }
+}
+
+fn unknown_quota_mode() -> Status {
+    Status::invalid_argument("`quota_mode` must be DEFAULT, CHECK_AND_CONSUME, CHECK or CONSUME")
 }
 
 /// A descriptor with the rule that it matches.
@@ -616,13 +633,18 @@ fn plan(
 
     let check = GrpcCheck::new(policy, &key, cost, is_credential);
     let hits = rule.map_or_else(Hits::default, |rule| rule.hits);
-    let is_report = match descriptor.hits_addend {
-        None => false,
-        // Under any rule, this asks whether a permit is left. A cost of zero would always pass.
-        Some(0) => true,
-        Some(_) => hits == Hits::Usage,
+    let is_report = match (request.quota_mode(), descriptor.hits_addend) {
+        // Under any rule, zero asks whether a permit is left. A cost of zero would always pass.
+        (_, Some(0)) | (QuotaMode::Consume, _) => true,
+        (_, None) | (QuotaMode::Check, _) => false,
+        (_, Some(_)) => hits == Hits::Usage,
     };
     let action = if descriptor.is_negative_hits {
+        if request.quota_mode() == QuotaMode::Check {
+            return Err(Status::invalid_argument(
+                "is_negative_hits changes the usage, so it cannot have the quota mode CHECK",
+            ));
+        }
         if !rule.is_some_and(|rule| rule.allow_refunds) {
             return Err(Status::permission_denied(
                 "is_negative_hits needs a matching rule with `allow_refunds = true` in limits.toml",

@@ -64,6 +64,8 @@ struct RawRequest {
     descriptors: Vec<RawDescriptor>,
     #[prost(uint32, tag = "3")]
     hits_addend: u32,
+    #[prost(int32, tag = "4")]
+    quota_mode: i32,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -102,6 +104,7 @@ impl RawRequest {
             domain: text(self.domain),
             descriptors: self.descriptors.into_iter().map(descriptor).collect(),
             hits_addend: self.hits_addend,
+            quota_mode: self.quota_mode,
         }
     }
 }

@@ -216,6 +216,7 @@ pub(super) fn build_response(
         response_headers_to_add: response_headers(&outcomes, style),
         dynamic_metadata: outage_metadata(&outcomes),
         statuses: outcomes.into_iter().map(into_status).collect(),
+        ..RateLimitResponse::default()
     }
 }
 

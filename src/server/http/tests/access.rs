@@ -234,7 +234,7 @@ async fn envoy_needs_a_token_for_every_policy_of_its_request() {
         let mut request = tonic::Request::new(RateLimitRequest {
             domain: "edge".into(),
             descriptors: keys.iter().map(descriptor).collect(),
-            hits_addend: 0,
+            ..RateLimitRequest::default()
         });
         if let Some(token) = token {
             let value = format!("Bearer {token}").parse().unwrap();

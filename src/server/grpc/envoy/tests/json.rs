@@ -111,3 +111,29 @@ async fn the_health_check_follows_readiness() {
     node.ready.send_replace(ReadyState::NotReady);
     assert_eq!(send(&node, request()).await.0, 500);
 }
+
+#[tokio::test]
+async fn the_quota_mode_is_followed_and_echoed() {
+    let node = TestNode::start(LIMITS).await;
+    for (in_request, status, mode, remaining) in [
+        (r#", "quotaMode": "CHECK""#, 200, json!("CHECK"), json!(10)),
+        (r#", "quota_mode": 3"#, 200, json!("CONSUME"), json!(9)),
+        (r#", "quotaMode": "DEFAULT""#, 200, Value::Null, json!(8)),
+        (
+            r#", "quotaMode": 2, "hitsAddend": -1"#,
+            429,
+            json!("CHECK"),
+            Value::Null,
+        ),
+        (r#", "quotaMode": "PEEK""#, 400, Value::Null, Value::Null),
+        (r#", "quotaMode": 4"#, 400, Value::Null, Value::Null),
+    ] {
+        let (actual, response) = post(&node, &body("", in_request)).await;
+        assert_eq!(actual, status, "{in_request}");
+        assert_eq!(response["quotaMode"], mode, "{in_request}");
+        assert_eq!(
+            response["statuses"][0]["limitRemaining"], remaining,
+            "{in_request}"
+        );
+    }
+}

@@ -4,7 +4,7 @@
 use prost::Message as _;
 
 use super::{request, summarize};
-use crate::grpc::envoy::messages::{Kind, RateLimitRequest, RateLimitResponse};
+use crate::grpc::envoy::messages::{Kind, QuotaMode, RateLimitRequest, RateLimitResponse};
 
 #[test]
 fn request_has_envoys_field_numbers() {
@@ -16,9 +16,11 @@ fn request_has_envoys_field_numbers() {
         b"\x1a\x02\x08\x05",           // .hits_addend
         b"\x20\x01",                   // .is_negative_hits
         b"\x18\x07",                   // hits_addend
+        b"\x20\x02",                   // quota_mode
     ];
     let decoded = RateLimitRequest::decode(&*fields.concat()).unwrap();
-    let expected = request("edge", &["k=v limit:9:3 hits:5 refund"], 7);
+    let mut expected = request("edge", &["k=v limit:9:3 hits:5 refund"], 7);
+    expected.set_quota_mode(QuotaMode::Check);
     assert_eq!(decoded, expected);
 }
 
@@ -35,6 +37,7 @@ fn response_has_envoys_field_numbers() {
         b"\x32\x13",                           // dynamic_metadata
         b"\x0a\x07\x0a\x01b\x12\x02\x20\x01",  // .fields
         b"\x0a\x08\x0a\x01s\x12\x03\x1a\x01x", // .fields
+        b"\x40\x03",                           // quota_mode
     ];
     let bytes = fields.concat();
     let response = RateLimitResponse::decode(&*bytes).unwrap();

@@ -5,6 +5,7 @@
 mod json;
 mod limit_types;
 mod messages;
+mod quota_modes;
 mod rules;
 mod timeouts;
 
@@ -105,6 +106,7 @@ pub(crate) fn request<T: AsRef<str>>(
         domain: domain.to_owned(),
         descriptors: descriptors.collect(),
         hits_addend: hits,
+        ..RateLimitRequest::default()
     }
 }
 
