@@ -78,8 +78,7 @@ fn open(
     let mut roots = RootCertStore::empty();
     let root = CertificateDer::from_pem_slice(authority.cert_pem().as_bytes()).unwrap();
     roots.add(root).unwrap();
-    #[expect(deprecated, reason = "the nodes use ring too")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

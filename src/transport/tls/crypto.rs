@@ -1,19 +1,11 @@
 //! The choice of the cryptography library, which the crate's features make.
 //!
-//! If both are enabled, ring is used, as in quinn.
-
-#![allow(
-    deprecated,
-    reason = "rustls deprecates ring since 0.23.48, because it has no post-quantum algorithms"
-)]
+//! The nodes use aws-lc-rs, which has a post-quantum key exchange. An application may choose ring
+//! for its client. If both are enabled, aws-lc-rs is used.
 
 use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
-#[cfg(all(feature = "rustls-aws-lc-rs", not(feature = "rustls-ring")))]
-use rustls::crypto::aws_lc_rs::default_provider;
-#[cfg(feature = "rustls-ring")]
-use rustls::crypto::ring::default_provider;
 
 #[cfg(not(any(feature = "rustls-aws-lc-rs", feature = "rustls-ring")))]
 compile_error!(
@@ -22,6 +14,18 @@ compile_error!(
 );
 
 /// The crypto provider for all TLS configurations.
+#[cfg(feature = "rustls-aws-lc-rs")]
 pub(super) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(default_provider())
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
+}
+
+/// The crypto provider for all TLS configurations.
+#[cfg(all(feature = "rustls-ring", not(feature = "rustls-aws-lc-rs")))]
+#[allow(
+    deprecated,
+    clippy::allow_attributes,
+    reason = "the application has chosen ring, which only newer releases of rustls deprecate"
+)]
+pub(super) fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -118,8 +118,7 @@ fn versioned_client_config(
     let mut roots = RootCertStore::empty();
     let root = CertificateDer::from_pem_slice(authority.cert_pem().as_bytes()).unwrap();
     roots.add(root).unwrap();
-    #[expect(deprecated, reason = "the nodes use ring too")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(versions)
         .unwrap()
@@ -169,6 +168,15 @@ async fn http1_and_http2_are_negotiated_by_alpn() {
         .open(tls_server.client_config(b"spdy/3", None))
         .await;
     assert!(unsupported.is_err(), "other protocols are refused");
+}
+
+#[tokio::test]
+async fn the_key_exchange_is_post_quantum() {
+    let tls_server = TlsServer::start().await;
+    let config = tls_server.client_config(b"http/1.1", None);
+    let stream = tls_server.open(config).await.unwrap();
+    let group = stream.get_ref().1.negotiated_key_exchange_group().unwrap();
+    assert_eq!(group.name(), rustls::NamedGroup::X25519MLKEM768);
 }
 
 /// A tonic connector that uses TLS.
