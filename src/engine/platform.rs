@@ -16,6 +16,8 @@ mod linux {
     use rustix::process::{Signal, set_parent_process_death_signal};
     use rustix::time::{ClockId, Timespec, clock_gettime};
 
+    use crate::clock::sleep::{Lead, SleepCounter};
+
     pub(crate) const IS_FOR_PRODUCTION: bool = true;
 
     /// Whether the kernel distributes connections among the sockets that share a port.
@@ -25,6 +27,24 @@ mod linux {
     #[inline]
     pub(crate) fn raw_clock() -> Timespec {
         clock_gettime(ClockId::MonotonicRaw)
+    }
+
+    /// A lower bound on the time that [`raw_clock`] has left out since the first call.
+    #[inline]
+    pub(crate) fn time_asleep_ns() -> u64 {
+        static SLEEP: SleepCounter = SleepCounter::new();
+        let read_ns = |id| {
+            let now = clock_gettime(id);
+            i128::from(now.tv_sec) * 1_000_000_000 + i128::from(now.tv_nsec)
+        };
+        SLEEP.total_ns(clock_gettime(ClockId::RealtimeCoarse).tv_sec, || {
+            let before_ns = read_ns(ClockId::Monotonic);
+            let boot_ns = read_ns(ClockId::Boottime);
+            Lead {
+                at_least_ns: boot_ns - read_ns(ClockId::Monotonic),
+                at_most_ns: boot_ns - before_ns,
+            }
+        })
     }
 
     /// Reads a clock that runs like the wall clock, even during suspend, but never steps.
@@ -54,10 +74,9 @@ mod portable {
     pub const BALANCES_SHARED_PORTS: bool = false;
 
     /// On macOS, `CLOCK_MONOTONIC_RAW` keeps running during suspend.
-    #[cfg(target_os = "macos")]
-    const RAW_CLOCK: libc::clockid_t = libc::CLOCK_UPTIME_RAW;
-    #[cfg(target_os = "linux")]
-    const RAW_CLOCK: libc::clockid_t = libc::CLOCK_MONOTONIC_RAW;
+    pub(crate) const fn time_asleep_ns() -> u64 {
+        0
+    }
 
     pub(crate) fn raw_clock() -> Timespec {
         let mut now = libc::timespec {
@@ -66,7 +85,7 @@ mod portable {
         };
         #[expect(unsafe_code, reason = "rustix has no raw clock for macOS")]
         // SAFETY: the pointer is valid for writing one `timespec`.
-        let status = unsafe { libc::clock_gettime(RAW_CLOCK, &raw mut now) };
+        let status = unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_RAW, &raw mut now) };
         assert_eq!(status, 0, "macOS has had this clock since version 10.12");
         Timespec {
             tv_sec: now.tv_sec,

@@ -2,6 +2,8 @@
 //!
 //! The comments use Linux's names for the clocks. [`platform`] has their equivalents on macOS.
 
+#[cfg(target_os = "linux")]
+pub(crate) mod sleep;
 pub(crate) mod wall;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -17,8 +19,8 @@ use crate::platform;
 /// Reads `CLOCK_MONOTONIC_RAW`, which all processes of one boot and time namespace share. NTP does
 /// not slew it, whereas chrony can make the other clocks run up to 8 % fast.
 ///
-/// It stops during suspend, which only prolongs denials. `CLOCK_BOOTTIME` keeps running but is
-/// slewed, and adding the difference between the two afterwards would make recent grants look old.
+/// It stops during suspend, so this adds the time that the machine has slept under this process. The
+/// next process starts without that, which only prolongs denials.
 pub fn mono_now() -> MonoTime {
     if let Some(host) = simulation::host() {
         return host.mono_now();
@@ -26,7 +28,7 @@ pub fn mono_now() -> MonoTime {
     let now = platform::raw_clock();
     let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
     let ns = u64::try_from(now.tv_nsec).unwrap_or(0);
-    MonoTime::from_ns(seconds * 1_000_000_000 + ns)
+    MonoTime::from_ns(seconds * 1_000_000_000 + ns + platform::time_asleep_ns())
 }
 
 /// Unix time in milliseconds. It can jump, so it is used only for calendar quotas, to estimate the
