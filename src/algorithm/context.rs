@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use ratelimit_core::policy::{Limits, TimeZone, Tolerance};
+use ratelimit_core::policy::{Limits, MAX_LIMITS, TimeZone, Tolerance};
 use ratelimit_core::types::SlotTime;
 
 /// The circumstances of one operation on a key. A [`SlotTime`] converts into a context that
@@ -16,6 +16,8 @@ pub struct LimitContext<'a> {
     pub open: OpenReservations,
     /// If set, each sliding window keeps this share of its permits in reserve.
     pub tolerance: Option<Tolerance>,
+    /// How many retired counters a change of limits may leave.
+    pub retired_capacity: RetiredCapacity,
 }
 
 impl<'a> LimitContext<'a> {
@@ -35,6 +37,7 @@ impl<'a> LimitContext<'a> {
             }),
             open: OpenReservations::NONE,
             tolerance: None,
+            retired_capacity: RetiredCapacity::Small,
         }
     }
 }
@@ -57,6 +60,25 @@ impl From<SlotTime> for LimitContext<'_> {
             calendar: None,
             open: OpenReservations::NONE,
             tolerance: None,
+            retired_capacity: RetiredCapacity::Small,
+        }
+    }
+}
+
+/// How many [retired](crate::KeyState::has_retired_counters) counters a key has room for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RetiredCapacity {
+    /// For inline limits, which any caller can change, and for rows before cluster version 3.
+    Small,
+    /// About as many as fit into a row.
+    Large,
+}
+
+impl RetiredCapacity {
+    pub(crate) const fn max_counters(self) -> usize {
+        match self {
+            Self::Small => 2 * MAX_LIMITS,
+            Self::Large => 12 * MAX_LIMITS,
         }
     }
 }

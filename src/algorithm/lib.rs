@@ -76,7 +76,7 @@ mod tests;
 mod verdict;
 
 pub use context::LimitContext;
-pub use context::{CalendarTime, OpenReservations, WallClock, WallTime};
+pub use context::{CalendarTime, OpenReservations, RetiredCapacity, WallClock, WallTime};
 pub use counters::any_counter::CounterSpec;
 pub use counters::inheritance::Dating;
 pub use counters::window;

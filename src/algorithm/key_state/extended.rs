@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use super::key_name::KeyName;
 use super::layout::WindowLayout;
 use super::window_counts::WindowCounts;
-use crate::context::LimitContext;
+use crate::context::{LimitContext, RetiredCapacity};
 use crate::counters::Counter;
 use crate::counters::any_counter::{AnyCounter, CounterSpec};
 use crate::counters::inheritance::{Dating, LimitChange};
@@ -34,8 +34,8 @@ use crate::counters::window::{Bucket, SlidingWindow};
 use crate::overrides::layers::Layers;
 use crate::verdict::{CostAboveLimit, LimitUsage, Verdict};
 
-/// The most retired counters, and the most exemptions, that a key keeps.
-const MAX_REMEMBERED: usize = 2 * MAX_LIMITS;
+/// The most exemptions that a key keeps.
+const MAX_EXEMPTIONS: usize = 2 * MAX_LIMITS;
 
 /// The extended form of a key's state. It lies inside the table's record, so most keys allocate
 /// nothing but their counters.
@@ -175,7 +175,7 @@ impl ExtendedState {
             }));
             retired.retain(|old| old.until > context.now && !is_kept(old.counter.spec()));
             retired.sort_by_key(|old| Reverse(old.until));
-            retired.truncate(MAX_REMEMBERED);
+            retired.truncate(context.retired_capacity.max_counters());
         });
         self.record_bursts(limits);
     }
@@ -491,7 +491,7 @@ impl ExtendedState {
         self.change_extras(|Extras { exemptions, .. }| {
             exemptions.retain(|old| old.spec != spec && old.until >= now);
             exemptions.insert(0, exemption);
-            exemptions.truncate(MAX_REMEMBERED);
+            exemptions.truncate(MAX_EXEMPTIONS);
         });
     }
 
@@ -701,7 +701,8 @@ impl ExtendedState {
         };
         self.counters.len() <= MAX_LIMITS
             && self.all_counters().all(has_few_marks)
-            && self.retired().len().max(self.exemptions().len()) <= MAX_REMEMBERED
+            && self.retired().len() <= RetiredCapacity::Large.max_counters()
+            && self.exemptions().len() <= MAX_EXEMPTIONS
             && self.layers().is_storable()
             && self.name().is_none_or(KeyName::is_storable)
     }

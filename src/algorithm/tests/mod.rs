@@ -46,6 +46,7 @@ impl Clocks {
             calendar: Some(calendar),
             open: open.summary(self.now),
             tolerance: None,
+            retired_capacity: crate::RetiredCapacity::Small,
         }
     }
 }

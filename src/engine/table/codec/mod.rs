@@ -48,9 +48,10 @@ const SYSTEM_ROW: u8 = 3;
 
 const CHECKSUM_BYTES: usize = 4;
 
-/// An upper bound on the size of a row or a commit entry: 255 buckets for each of 12 current and
-/// retired limits, all layers and the most reservations, with the widest integers.
-pub const MAX_ROW_BYTES: usize = (64 << 10) + MAX_RESERVATIONS * (8 + 1 + 8 + 4 * 10);
+/// An upper bound on the size of a row or a commit entry: 255 buckets for each of 52 current and
+/// retired limits, all layers and the most reservations. Permits take up to 10 bytes, a time to live
+/// 4, and any other time 6, which suffices for 139 years.
+pub const MAX_ROW_BYTES: usize = (288 << 10) + MAX_RESERVATIONS * (8 + 1 + 8 + 10 + 4 + 2 * 6);
 
 /// The flags of a reservation.
 const SHARED: u8 = 1;

@@ -107,6 +107,24 @@ fn extended_row_format_is_stable() {
 }
 
 #[test]
+fn a_row_can_have_more_than_eight_retired_counters() {
+    let context = ratelimit_algorithm::LimitContext {
+        retired_capacity: ratelimit_algorithm::RetiredCapacity::Large,
+        ..SlotTime::from_ms(2000).into()
+    };
+    let mut state = KeyState::new();
+    for seconds in 1..=10 {
+        let limits: Limits = format!("10/{seconds}s").parse().unwrap();
+        state.check(&limits, 1, context).unwrap();
+    }
+    let reservations = Reservations::new();
+    let row = encode_row(ID, &state, &reservations);
+    assert_golden("disk/row", "nine retired counters", &row);
+    let decoded = decode_row(ID, &row).unwrap();
+    assert_eq!(encode_row(ID, &decoded.key, &reservations), row);
+}
+
+#[test]
 fn system_row_format_is_stable() {
     let id = StateId::system(1);
     let row = system_row(id, b"value");
