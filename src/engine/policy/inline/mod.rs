@@ -17,6 +17,9 @@ use crate::state::quarantine::QuarantineManager;
 /// About 4 MB. A miss costs only a few allocations.
 const CACHE_CAPACITY: usize = 4096;
 
+/// The configured policy `inline:NAME` chooses the durability of the inline limits called `NAME`.
+const SETTINGS_PREFIX: &str = "inline:";
+
 /// Resolves inline policies, and caches those in use.
 #[derive(Debug)]
 pub(crate) struct InlinePolicies {
@@ -67,7 +70,10 @@ impl InlinePolicies {
 
         let key = (namespace, registry.hasher().policy(name), limits.clone());
         let secret_keys = policies.secret_keys(Some(namespace), name);
+        let settings = policies.named(&format!("{SETTINGS_PREFIX}{name}")).ok();
+        let durability = settings.and_then(|named| named.policy.durability);
         if let Some(cached) = self.cache.get(&key)
+            && cached.policy.durability == durability
             && cached.policy.secret_keys == secret_keys
         {
             return Ok(cached);
@@ -80,6 +86,7 @@ impl InlinePolicies {
             .map_err(|_| WireError::StorageFailed)?;
         let mut policy = Policy::new(limits);
         policy.secret_keys = secret_keys;
+        policy.durability = durability;
         let policy = registry.new_inline(&format!("{}/{name}", namespace.as_str()), policy);
         self.cache.insert(key, Arc::clone(&policy));
         Ok(policy)
