@@ -1,8 +1,8 @@
 //! How long a key gets no grants after its counts were lost.
 
 use ratelimit_core::policy::{
-    Algorithm, Durability, Limit, Limits, MAX_LEASE_MS, MAX_RESERVATION_TTL,
-    MAX_UNSYNCED_WINDOW_MS, MAX_WINDOW_MS, Policy,
+    Algorithm, Limit, MAX_LEASE_MS, MAX_RESERVATION_TTL, MAX_UNSYNCED_WINDOW_MS, MAX_WINDOW_MS,
+    Policy,
 };
 use ratelimit_core::types::SlotTime;
 
@@ -21,7 +21,7 @@ pub struct Quarantine {
     /// does not exempt its key, because the commit that revoked it may be among the lost ones.
     pub overrides_lost: bool,
     /// When a slot last lost its unsynced grants. This is kept apart from `since` and `until`, because
-    /// it affects [only some keys](Self::losses_under) for at most a minute, and must not extend the
+    /// it affects [only short limits](Self::left_after_power_loss) for at most a minute, and must not extend the
     /// quarantine of the others.
     pub power_lost_at: Option<SlotTime>,
 }
@@ -120,22 +120,25 @@ impl Quarantine {
             .time()
     }
 
-    /// The losses that may have taken counts of `limit`, which is one of a key's `limits` under
-    /// `policy`.
+    /// The time left, or 0, until all unsynced grants of `limit` that a power loss may have taken
+    /// would have lapsed. No reservation among them has a longer time to live than `ttl_ms`.
     ///
-    /// A power loss takes nothing from a key whose grants are synced, and a policy that names its
-    /// durability has accepted what it loses. Nor does it hold up a concurrency limit, whose lost
-    /// reservations are no longer open.
-    pub fn losses_under(
-        self,
-        limit: Limit,
-        limits: &Limits,
-        policy: &Policy,
-    ) -> impl Iterator<Item = Self> + use<> {
-        let is_unsynced =
-            policy.durability.is_none() && policy.durability_for(limits) != Durability::Fsync;
-        let is_at_risk = is_unsynced && limit.algorithm() != Algorithm::Concurrency;
-        std::iter::once(self).chain(self.unsynced_loss().filter(|_| is_at_risk))
+    /// The grants of a quota, or of a window or a refill of more than a minute, were synced. But a
+    /// bucket keeps its counter when its burst changes: `10/min burst 11` may have been `burst 10`.
+    pub fn left_after_power_loss(self, limit: Limit, ttl_ms: u64, now: SlotTime) -> u64 {
+        let Some(loss) = self.unsynced_loss() else {
+            return 0;
+        };
+        match limit.algorithm() {
+            Algorithm::Concurrency => loss.left_of(ttl_ms, now),
+            Algorithm::CalendarQuota(_) => 0,
+            Algorithm::TokenBucket(rate) if rate.period_ms.get() <= MAX_UNSYNCED_WINDOW_MS => {
+                loss.left_of(limit.window_ms().min(MAX_UNSYNCED_WINDOW_MS), now)
+            }
+            _ if limit.window_ms() > MAX_UNSYNCED_WINDOW_MS => 0,
+            Algorithm::SlidingWindow => loss.left_ms(limit.window_ms(), now),
+            Algorithm::TokenBucket(_) => loss.left_of(limit.window_ms(), now),
+        }
     }
 
     fn unsynced_loss(self) -> Option<Self> {
@@ -157,7 +160,7 @@ impl Quarantine {
 
     /// The time left, or 0, under one limit of `policy`. Depending on the limit's type, a
     /// quarantine lasts one window plus the longest lease, the time to refill an empty bucket, the
-    /// rest of the calendar period, or the longest time to live.
+    /// rest of the calendar period, or the longest time to live. This leaves out a power loss.
     pub fn left_for(self, limit: Limit, policy: &Policy, context: &LimitContext<'_>) -> u64 {
         let window_ms = match (limit.algorithm(), &context.calendar) {
             (Algorithm::SlidingWindow, _) => return self.left_ms(limit.window_ms(), context.now),

@@ -473,7 +473,8 @@ impl Reservations {
         self.changed = None;
     }
 
-    fn get(
+    /// The reservation with this id, if it is open at `now`.
+    pub fn get(
         &self,
         id: ReservationId,
         now: SlotTime,

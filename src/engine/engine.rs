@@ -451,6 +451,8 @@ impl Engine {
 
         let longest_ms = registry::longest_window_ms(set);
         self.quarantine.record_window(longest_ms)?;
+        self.quarantine
+            .record_policies(set, self.policies().hasher())?;
         self.resolver.activate(set);
         self.waiters.wake_slots(|_| true);
 

@@ -82,6 +82,11 @@ pub fn node_status(engine: &Engine, cluster: ClusterFields) -> NodeStatus {
             .quarantines()
             .count(now, quarantine.longest_window_ms()),
         quarantine_ms: quarantine.all_slots_left_ms(now),
+        power_loss_quarantine_ms: quarantine.power_loss_left_ms(
+            policies.all().map(|active| (active.hash, &active.policy)),
+            policies.allows_inline(),
+            now,
+        ),
         storage: storage_health(states),
         data_dir: info.data_dir.clone(),
         policies: policies.all().len() as u64,

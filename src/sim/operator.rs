@@ -187,10 +187,15 @@ impl Operator {
 
 /// A quarantine ends by itself, but one of a calendar quota takes longer than a run.
 fn is_aftermath(finding: &Finding) -> bool {
-    let until = Recovery::QuarantineOver;
+    let is_quarantine = matches!(
+        finding.next_step,
+        NextStep::Wait {
+            until: Recovery::QuarantineOver | Recovery::UnsyncedGrantsLapsed
+        }
+    );
     // The status reports failed checks for half a minute after the last one.
     let is_past_failure = matches!(finding.next_step, NextStep::FixFailingChecks { .. });
-    is_past_failure || finding.next_step == NextStep::Wait { until }
+    is_past_failure || is_quarantine
 }
 
 fn poll(world: &World) -> Rc<RefCell<Option<Status>>> {

@@ -20,6 +20,8 @@ policy.plans = { limit = "1000/min", tier.yearly = "5/calendar-year" }
 policy.minute.limit = "5/min"
 policy.refill.limit = "1/10s burst 5"
 policy.brief.limit = "5/s"
+policy.growing.limit = "5/min"
+policy.tiered = { limit = "5/min", tier.daily = ["5/min", "1000/day"] }
 policy.jobs.limit = "5 concurrent"
 policy.named = { limit = "5/min", durability = "process" }
 "#;
@@ -76,7 +78,7 @@ async fn assert_quarantined(client: &Client, policy: &str, key: &str) {
     );
 }
 
-/// Only the windows and buckets that were not synced are unavailable, each for its own length.
+/// Only the short limits that were not synced are unavailable, each for its own length.
 async fn assert_state_after_power_loss(client: &Client, key: &str) {
     let quota = until_available(async || client.check("quota", key).await).await;
     assert!(!quota.allowed);
@@ -85,8 +87,9 @@ async fn assert_state_after_power_loss(client: &Client, key: &str) {
 
     assert!(client.check("named", key).await.unwrap().allowed);
     assert!(client.check("mixed", key).await.unwrap().allowed);
-    let job = client.reserve("jobs", key, 1).await.unwrap();
-    assert!(job.decision.allowed);
+    let impatient = client.with_timeout(Duration::from_secs(5));
+    let error = impatient.reserve("jobs", key, 1).await.unwrap_err();
+    assert!(error.to_string().contains("quarantined"), "{error}");
     let brief = until_available(async || client.check("brief", key).await).await;
     assert!(brief.allowed);
 }
@@ -126,6 +129,27 @@ async fn a_short_limit_is_unavailable_for_its_window_even_after_another_restart(
     site.node.kill();
     site.node = site.machine.start(&site.sandbox, site.node.address());
     assert_quarantined(&site.admin().await, "minute", "ada").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_long_limit_that_is_added_after_the_loss_ends_no_quarantine() {
+    let mut site = Site::start();
+    let admin = site.admin().await;
+    spend(&admin, "growing", "ada").await;
+    spend(&admin, "tiered", "ada").await;
+    site.machine.fail(&mut site.node, site.sandbox.data());
+    let edited = POLICIES.replace(
+        r#"growing.limit = "5/min""#,
+        r#"growing.limits = ["5/min", "1000/day"]"#,
+    );
+    std::fs::write(site.sandbox.policies(), edited).unwrap();
+    site.node = site.machine.start(&site.sandbox, site.node.address());
+
+    let admin = site.admin().await;
+    let plan = KeyOverride::tier("daily");
+    until_available(async || admin.set_override("tiered", "ada", plan.clone()).await).await;
+    assert_quarantined(&admin, "tiered", "ada").await;
+    assert_quarantined(&admin, "growing", "ada").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

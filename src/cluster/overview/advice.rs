@@ -168,6 +168,8 @@ pub enum Recovery {
     /// A node that has lost its data gets it back from the other replicas.
     NodeRebuilt,
     QuarantineOver,
+    /// The grants that a power loss may have taken no longer count.
+    UnsyncedGrantsLapsed,
     PoliciesAgree,
     /// A contradiction ends, or [`NextStep::KeepOneReplica`] becomes safe.
     NodeToKeepKnown,
@@ -335,6 +337,9 @@ impl fmt::Display for Recovery {
                  `ratelimitctl cluster acknowledge-loss --resume` restores all, which can then \
                  exceed their limits by the lost grants.",
             ),
+            Self::UnsyncedGrantsLapsed => {
+                f.write_str("Wait: each limit recovers when its lost grants would have expired.")
+            }
             Self::PoliciesAgree => f.write_str(
                 "If this lasts more than a few seconds, `ratelimitctl ring` names the nodes.",
             ),

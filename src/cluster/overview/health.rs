@@ -347,11 +347,29 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
             ..Fault::passing(cause, Recovery::QuarantineOver)
         });
     }
+    faults.extend(power_loss(cluster));
     if let Some(pairs) = redundancy.disconnected_pairs(|node| cluster.name(node)) {
         let cause = format!("replication is down between {pairs}");
         faults.push(Fault::new(cause, NextStep::CheckNetwork).with_unavailable_slots(0));
     }
     faults
+}
+
+/// The quarantine after a power loss. Nodes do not know how many of their keys have a short limit.
+fn power_loss(cluster: &ClusterSnapshot<'_>) -> Option<Fault> {
+    let affected = cluster.nodes.iter().filter_map(|node| {
+        let left_ms = node.report?.status.as_ref()?.power_loss_quarantine_ms?;
+        Some((cluster.redundancy.served_by(node.id), left_ms))
+    });
+    let (slots, left_ms) = affected.reduce(|a, b| (a.0 + b.0, a.1.max(b.1)))?;
+    let left = plural(left_ms.div_ceil(1000), "second");
+    let cause =
+        format!("a power loss has quarantined limits of a minute or less, for up to {left} more");
+    Some(Fault {
+        slots,
+        effect: "may be unavailable".to_owned(),
+        ..Fault::passing(cause, Recovery::UnsyncedGrantsLapsed)
+    })
 }
 
 /// Adds a fault for contradicting configurations. It replaces its symptoms, whose advice would not
@@ -1139,6 +1157,11 @@ mod tests {
                 |n| status_mut(&mut n[1]).quarantined_slots = 2,
                 "Less than 1 % of keys are fully or partly unavailable, because the counts of \
                  2 slots were lost and their keys are quarantined.",
+            ),
+            (
+                |n| status_mut(&mut n[1]).power_loss_quarantine_ms = Some(42_001),
+                "33 % of keys may be unavailable, because a power loss has quarantined limits of a \
+                 minute or less, for up to 43 seconds more.",
             ),
             (
                 |n| replicas_mut(&mut n[0]).runs[0].group = None,

@@ -151,6 +151,8 @@ impl<'a> Maintenance<'a> {
             self.checkpointer
                 .tick(engine, tick, clock::start_clocks())
                 .ok();
+            // This writes only after an upgrade has been finalized.
+            engine.quarantine().save_unsynced().ok();
         }
         self.budgets.tick(engine, states.store().disk_usage());
     }

@@ -17,13 +17,14 @@
 //! boot id, and whether the store was closed cleanly. An unclean close under the same boot id was a
 //! crash of the process. That loses no commit, because the kernel still had the writes.
 //!
-//! An unclean close under another boot id counts as a power loss. The commits since the last sync,
-//! about a second's worth, may be missing. Overrides and [synced
+//! An unclean close under another boot id, or on another [mount](crate::storage::mount) of the
+//! volume, counts as a power loss. The commits since the last sync, about a second's worth, may be
+//! missing. Overrides and [synced
 //! grants](ratelimit_core::policy::Policy::durability_for) are safe.
 //!
 //! A slot that has a quorum of intact replicas is restored from them. Any other resumes from its
 //! longest copy, once all of its replicas are back, and records the power loss. That
-//! [quarantines](ratelimit_algorithm::Quarantine::losses_under) the windows and buckets that were
+//! [quarantines](ratelimit_algorithm::Quarantine::left_after_power_loss) the short limits that were
 //! not synced, for a minute at most. With `after_power_loss = "quarantine"`, all of its keys are
 //! quarantined instead.
 //!

@@ -6,8 +6,9 @@
 //! | corrupt row | its slot | a quarantine row replaces it |
 //! | unreadable range of rows | every slot that the range touches | the rows are copied to new files |
 //! | lost commits | every slot of which this node has the only copy | a checkpoint, then a new WAL |
-//! | power loss | in those slots, the windows and buckets that were not synced | none |
+//! | power loss | in those slots, the short limits that were not synced | none |
 
+use ratelimit_algorithm::Quarantine;
 use ratelimit_config::AfterPowerLoss;
 use ratelimit_core::policy::MAX_WINDOW_MS;
 use ratelimit_core::types::{ClusterVersion, Slot, SlotSet, SlotTime, StateId};
@@ -15,6 +16,7 @@ use ratelimit_core::types::{ClusterVersion, Slot, SlotSet, SlotTime, StateId};
 use crate::clock;
 use crate::error::EngineError;
 use crate::recovery::incomplete::HeldSlots;
+use crate::state::clock_stamp;
 use crate::state::quarantine;
 use crate::state::quarantine::DURATION;
 use crate::state::wal_source::WalSource;
@@ -24,6 +26,7 @@ use crate::storage::row_writer::{RowLock, RowWriter};
 use crate::storage::store::{ScanOutcome, StateRow, Store};
 use crate::table::Table;
 use crate::table::codec::quarantine_row;
+use crate::table::key::MAX_STAMP_AGE_MS;
 
 /// Repairs a store that nothing else is using yet.
 pub(crate) struct Repair<'a> {
@@ -102,11 +105,19 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// Records a power loss in every slot of which this node has the only copy.
+    /// Records a power loss in every slot of which this node has the only copy, unless
+    /// everything that it can have taken has lapsed during the downtime.
     fn quarantine_unsynced(&self) -> Result<(), EngineError> {
+        let stamp = clock_stamp::read(self.store)?;
+        let last_unsynced = stamp.map_or(self.now, |it| it.slot.plus_ms(MAX_STAMP_AGE_MS));
+        if Quarantine::after_power_loss(last_unsynced).expires_at() <= self.now {
+            return Ok(());
+        }
+
+        let age_ms = self.now.ms_since(last_unsynced);
         let table = self.table();
         let record = |slot| {
-            let at = table.slots().time(slot, self.now);
+            let at = table.slots().time(slot, self.now).minus_ms(age_ms);
             table.quarantines().add_power_loss(slot, at)
         };
         let rows: Vec<_> = self.held.unreplicated().iter().map(record).collect();
@@ -115,8 +126,8 @@ impl<'a> Repair<'a> {
             self.store.sync()?;
             tracing::warn!(
                 slots = rows.len(),
-                "windows and token buckets that were not synced are unavailable for up to a \
-                 minute, unless their policy names a durability"
+                "windows, token buckets and concurrency limits that may have lost unsynced grants \
+                 are unavailable for up to a minute, unless their policy names a durability"
             );
         }
         Ok(())
@@ -222,8 +233,8 @@ fn full_quarantine_reason(
     }
     tracing::warn!(
         ?after_power_loss,
-        "possible power loss (a reboot without a clean shutdown, or a failed sync): grants that \
-         were not synced may be missing"
+        "possible power loss (a reboot or a new mount without a clean shutdown, or a failed sync): \
+         grants that were not synced may be missing"
     );
     (after_power_loss == AfterPowerLoss::Quarantine)
         .then(|| "the machine may have lost power".to_owned())

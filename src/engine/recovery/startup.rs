@@ -2,6 +2,7 @@
 //! whatever may have lost counts. The [parent module](super) explains the steps, and what a power
 //! loss changes.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use crate::recovery::incomplete::{DecodeSlotState, HeldSlots, IncompleteSlots};
 use crate::recovery::loader::TableLoader;
 use crate::recovery::repair::Repair;
 use crate::state::clock_stamp;
+use crate::state::quarantine::stored_unsynced;
 use crate::state::quorum::CommitQuorum;
 use crate::state::state_store::StateStore;
 use crate::state::version_gate::VersionGate;
@@ -24,6 +26,7 @@ use crate::storage::checkpoint::POSITIONS_KEY;
 use crate::storage::committer::Committer;
 use crate::storage::fail_stop::FailStop;
 use crate::storage::memory::MemoryStore;
+use crate::storage::mount;
 use crate::storage::open::StoreOptions;
 use crate::storage::recovery::{RecoveryReport, recover};
 use crate::storage::rocks::RocksStore;
@@ -106,10 +109,10 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
         has_store: info.persistent,
     };
     let table = Table::new(capacity, 1, info.node, Arc::clone(&slot_clocks));
-    #[cfg(any(test, feature = "test-util"))]
     table.set_version_gate(&versions);
     load_manifests(&table, &*store)?;
-    let (report, slot_clock) = load_states(&table, &*store, options.max_clock_error)?;
+    let (mut report, slot_clock) = load_states(&table, &*store, options.max_clock_error)?;
+    report.remounted = resume_unsynced(&table, &*store, &info)?;
     table.commits().set_open_seq(report.next_commit);
     let table = Arc::new(table);
 
@@ -132,8 +135,11 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
     // The clock may have resumed behind what the old stamp predicts. Resuming from that stamp again
     // after another crash would make the clock jump ahead of the grants made meanwhile.
     let clocks = clock::start_clocks();
-    let stamp = clock_stamp::encode(slot_clock.read(clocks.mono), &clocks);
-    store.put_meta(clock_stamp::META_KEY, &stamp)?;
+    let now = slot_clock.read(clocks.mono);
+    store.put_meta(clock_stamp::META_KEY, &clock_stamp::encode(now, &clocks))?;
+    if info.persistent {
+        table.unsynced().on_clock_stamp(now);
+    }
 
     let committer = Committer::start(
         source,
@@ -181,6 +187,22 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
         acceptor_states,
         incomplete_slots,
     })
+}
+
+/// Tells the table what the previous process has left unsynced. Returns whether that process used
+/// another mount of the volume.
+fn resume_unsynced(table: &Table, store: &dyn Store, info: &NodeInfo) -> Result<bool, StoreError> {
+    let mount = info
+        .data_dir
+        .as_ref()
+        .map(Path::new)
+        .and_then(mount::identify);
+    let stored = stored_unsynced(store)?;
+    let is_remounted = stored.as_ref().is_some_and(|record| record.mount != mount);
+    let mut record = stored.unwrap_or_default();
+    record.mount = mount;
+    table.unsynced().resume(record, !info.is_bootstrap_node);
+    Ok(is_remounted)
 }
 
 /// Fails if files are damaged. A node whose slots all have other replicas is rebuilt from those

@@ -360,8 +360,10 @@ impl StateStore {
 
     /// Stores the slot time at `clocks`, so that the clock can resume from it after a restart.
     pub(crate) fn save_clock_stamp(&self, clocks: &StartupClocks) -> Result<(), StorageFailed> {
-        let stamp = clock_stamp::encode(self.clock.read(clocks.mono), clocks);
-        self.put_meta(clock_stamp::META_KEY, &stamp)
+        let now = self.clock.read(clocks.mono);
+        self.put_meta(clock_stamp::META_KEY, &clock_stamp::encode(now, clocks))?;
+        self.table.unsynced().on_clock_stamp(now);
+        Ok(())
     }
 
     /// Commits, checkpoints and syncs everything, and marks the store as cleanly closed.

@@ -23,6 +23,7 @@ mod group_commit;
 pub(crate) mod inspect;
 pub mod memory;
 mod meta;
+pub(crate) mod mount;
 mod mutex;
 pub mod open;
 mod record;

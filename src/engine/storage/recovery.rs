@@ -151,6 +151,7 @@ pub(crate) enum CommitLoss {
 
 /// What recovery loaded, and what may be missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent findings")]
 pub(crate) struct RecoveryReport {
     /// The next sequence number to use. It is above every commit known to have been acknowledged.
     pub(crate) next_commit: u64,
@@ -167,10 +168,12 @@ pub(crate) struct RecoveryReport {
     /// Part of the journal is unreadable, so it needs repair.
     pub(crate) journal_is_broken: bool,
     /// The previous process did not close the store. Its unsynced commits are still present unless
-    /// the machine has also `rebooted`.
+    /// the machine has also `rebooted`, or the volume was `remounted`.
     pub(crate) unclean: bool,
     /// The machine has rebooted since the watermark was written.
     pub(crate) rebooted: bool,
+    /// The volume has been [mounted again](super::mount) since. The caller finds that out.
+    pub(crate) remounted: bool,
 }
 
 /// Loads everything in `store` into `sink`.
@@ -193,6 +196,7 @@ pub(crate) fn recover<S: Store + ?Sized>(
         journal_is_broken: false,
         unclean: !opened.created && watermark.is_none_or(|watermark| !watermark.clean),
         rebooted: watermark.is_some_and(|watermark| watermark.boot != opened.boot),
+        remounted: false,
     };
 
     if opened.salvaged {
@@ -215,7 +219,7 @@ pub(crate) fn recover<S: Store + ?Sized>(
 impl RecoveryReport {
     /// Whether a power loss may have destroyed the unsynced commits, up to a second's worth.
     pub(crate) fn may_have_lost_power(&self) -> bool {
-        self.unclean && self.rebooted
+        self.unclean && (self.rebooted || self.remounted)
     }
 
     /// Whether every acknowledged change is known to be present.

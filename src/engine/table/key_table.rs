@@ -1,13 +1,13 @@
 //! [`Table`]: owns the parts of the table, and decides checks.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use ratelimit_algorithm::{WallClock, WallTime};
-use ratelimit_core::types::{AtomicSlotSet, NodeId, SlotTime, StateId};
+use ratelimit_core::types::{AtomicSlotSet, ClusterVersion, NodeId, SlotTime, StateId};
 
 use super::commit::CommitSequencer;
 use super::evictor::{Evictor, TableCapacity};
-use super::key::{self, LockedKey, SlotRole};
+use super::key::{self, LockedKey, NodeFacts, SlotRole, UnsyncedGrants};
 use super::quarantines::Quarantines;
 use super::query::{KeyQuery, KeyUnavailable, NoVerdict, StampedVerdict};
 use super::slot_clocks::SlotClocks;
@@ -40,7 +40,7 @@ pub struct Table {
     evictor: Evictor,
     memory: Arc<TableMemory>,
     clocks: Arc<SlotClocks>,
-    wall_clock: OnceLock<Arc<dyn WallClock>>,
+    facts: NodeFacts,
     /// The slots whose commits are sent to other nodes. Every change in them is journaled,
     /// regardless of its policy's durability. The set is read under the stripe's lock, so a change
     /// made before a slot was added is in any snapshot taken afterwards.
@@ -70,28 +70,35 @@ impl Table {
             stripes,
             memory,
             clocks,
-            wall_clock: OnceLock::new(),
+            facts: NodeFacts::default(),
             replicated_slots,
         }
     }
 
     /// Provides the clock of calendar quotas, which are unavailable until then. Call it once.
     pub(crate) fn set_wall_clock(&self, clock: Arc<dyn WallClock>) {
-        let is_first = self.wall_clock.set(clock).is_ok();
+        let is_first = self.facts.wall_clock.set(clock).is_ok();
         assert!(is_first, "the table already has a wall clock");
     }
 
-    /// Lets the table write the row of the invented cluster version, once that is active.
-    #[cfg(any(test, feature = "test-util"))]
+    /// Lets the table write the rows of later cluster versions, once those are active. Call it once.
     pub(crate) fn set_version_gate(&self, versions: &Arc<crate::VersionGate>) {
+        let is_first = self.facts.versions.set(Arc::clone(versions)).is_ok();
+        assert!(is_first, "the table already has a version gate");
+        #[cfg(any(test, feature = "test-util"))]
         for mut stripe in self.stripes.lock_each() {
             stripe.set_version_gate(versions);
         }
     }
 
+    /// The active cluster version.
+    pub(crate) fn version(&self) -> ClusterVersion {
+        self.facts.version()
+    }
+
     /// Returns `None` while the wall clock cannot be trusted.
     pub(super) fn wall_time(&self) -> Option<WallTime> {
-        self.wall_clock.get()?.read()
+        self.facts.wall_clock.get()?.read()
     }
 
     pub fn counters(&self) -> TableCounters {
@@ -172,6 +179,10 @@ impl Table {
 
     pub fn quarantines(&self) -> Quarantines<'_> {
         Quarantines::new(&self.stripes, &self.clocks, &self.commits)
+    }
+
+    pub(crate) const fn unsynced(&self) -> &UnsyncedGrants {
+        &self.facts.unsynced
     }
 
     pub fn system_rows(&self) -> SystemRows<'_> {
@@ -267,7 +278,7 @@ impl Table {
             &self.stripes,
             &self.evictor,
             &self.commits,
-            &self.wall_clock,
+            &self.facts,
             query,
             now,
             role,

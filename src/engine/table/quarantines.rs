@@ -127,6 +127,22 @@ impl<'a> Quarantines<'a> {
             .count() as u64
     }
 
+    /// The latest power loss of a served slot, as a quarantine by the node's clock.
+    pub(crate) fn last_power_loss(self, now: SlotTime) -> Option<Quarantine> {
+        let per_stripe = self.stripes.lock_each().filter_map(|stripe| {
+            let slots = stripe.slots();
+            let ages = stripe.quarantine().iter().filter_map(|(id, quarantine)| {
+                let age_ms = slots
+                    .time(id.slot(), now)
+                    .ms_since(quarantine.power_lost_at?);
+                slots.is_served(id.slot()).then_some(age_ms)
+            });
+            ages.min()
+        });
+        let age_ms = per_stripe.min()?;
+        Some(Quarantine::after_power_loss(now.minus_ms(age_ms)))
+    }
+
     /// The number of keys and slots that are still quarantined for a window of `window_ms`.
     pub(crate) fn count(self, now: SlotTime, window_ms: u64) -> u64 {
         let per_stripe = self.stripes.lock_each().map(|stripe| {

@@ -32,6 +32,8 @@ pub(crate) struct SlotReader<'a> {
     slot: Slot,
     epoch: Epoch,
     opened_at: SlotTime,
+    /// The node's clock at that time.
+    node_now: SlotTime,
     eviction_generation: u64,
     /// The slot's own quarantine, and those of the selected policy's keys.
     quarantines: Vec<Quarantine>,
@@ -62,6 +64,7 @@ impl<'a> SlotReader<'a> {
             slot,
             epoch: stripe.slots().position(slot).epoch,
             opened_at,
+            node_now,
             eviction_generation: stripe.total_eviction_generation(),
             quarantines,
         })
@@ -197,11 +200,16 @@ impl<'a> SlotReader<'a> {
         policy: &Policy,
         context: &LimitContext<'_>,
     ) -> Result<(), KeyUnavailable> {
+        let unsynced = self.table.unsynced();
         let mut retry_after_ms = 0;
-        for &limit in limits.as_slice() {
-            let quarantines = self.quarantines.iter();
-            for loss in quarantines.flat_map(|it| it.losses_under(limit, limits, policy)) {
-                retry_after_ms = retry_after_ms.max(loss.left_for(limit, policy, context));
+        for quarantine in &self.quarantines {
+            let at_risk = unsynced.ttl_at_risk_ms(self.query.policy_tag, policy, self.node_now);
+            for &limit in limits.as_slice() {
+                let of_counts = quarantine.left_for(limit, policy, context);
+                let of_unsynced = at_risk.map_or(0, |ttl_ms| {
+                    quarantine.left_after_power_loss(limit, ttl_ms, context.now)
+                });
+                retry_after_ms = retry_after_ms.max(of_counts).max(of_unsynced);
             }
         }
         match retry_after_ms {

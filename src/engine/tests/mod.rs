@@ -11,6 +11,7 @@ mod limiter;
 mod listing;
 mod overrides;
 mod pauses;
+mod power_loss;
 mod refunds;
 mod reservations;
 mod shadow;

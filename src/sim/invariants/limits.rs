@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ratelimit_core::api::Usage;
 use ratelimit_core::decision::Decision;
-use ratelimit_core::policy::{Durability, MAX_LEASE_MS, OverrideLayer};
+use ratelimit_core::policy::{MAX_LEASE_MS, OverrideLayer};
 use ratelimit_core::runtime::simulation::{LeaseChange, LeaseEvent};
 use ratelimit_core::types::Source;
 
@@ -511,7 +511,7 @@ impl KeyHistory {
     fn check_holders(&self, limit: u64, faults: &History) {
         // A holder also depends on its renewals, which the client makes unseen.
         let is_safe = |it: &Grant| {
-            !faults.may_have_lost(&self.key, Durability::Process, it.requested..=now())
+            !faults.may_have_lost(&self.key, faults.default_durability(), it.requested..=now())
         };
         let holders: Vec<_> = self
             .grants

@@ -369,6 +369,14 @@ impl Cluster {
         }
     }
 
+    /// Takes a node's ext4 volume away without a flush, kills the node, and mounts the volume again.
+    /// The machine does not reboot.
+    pub(crate) fn detach_volume(&mut self, index: usize) {
+        self.disk(index).unwrap().shut_down();
+        self.kill(index);
+        self.disk(index).unwrap().recover();
+    }
+
     /// Kills a node with SIGKILL. It is left out of [`Cluster::running`] until it is restarted.
     pub(crate) fn kill(&mut self, index: usize) {
         self.members[index].node = None;

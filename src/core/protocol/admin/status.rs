@@ -136,6 +136,10 @@ pub struct NodeStatus {
     /// What the node has measured about its CPU, its disk and its network.
     #[serde(default)]
     pub vitals: NodeVitals,
+
+    /// If a power loss has quarantined limits of a minute or less, the time until the last is over.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub power_loss_quarantine_ms: Option<u64>,
 }
 extensible!(NodeStatus);
 

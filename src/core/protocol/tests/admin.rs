@@ -40,7 +40,7 @@ fn status() -> NodeStatus {
     }
 }
 
-/// The fields of [`status`] before `vitals`, which is the last one.
+/// The fields of [`status`] before `vitals`, which is the last one that it writes.
 fn fields_before_vitals() -> Vec<u8> {
     let fields = fields_of(&status());
     let vitals = encode(&status().vitals);
@@ -59,8 +59,13 @@ fn decode_status(fields: &[u8]) -> Option<NodeStatus> {
 
 #[test]
 fn an_unknown_field_of_a_status_is_ignored() {
-    let fields = [fields_of(&status()), encode(&Some("unknown"))].concat();
-    assert_eq!(decode_status(&fields), Some(status()));
+    // A newer node writes every field that precedes its own.
+    let full = NodeStatus {
+        power_loss_quarantine_ms: Some(1000),
+        ..status()
+    };
+    let fields = [fields_of(&full), encode(&Some("unknown"))].concat();
+    assert_eq!(decode_status(&fields), Some(full));
 }
 
 #[test]

@@ -19,13 +19,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use ratelimit_algorithm::{Quarantine, QuarantineEnd};
-use ratelimit_core::types::{Slot, SlotTime};
+use ratelimit_core::policy::{Limit, Limits, Policy, PolicySet};
+use ratelimit_core::routing::KeyHasher;
+use ratelimit_core::types::{ClusterVersion, Slot, SlotTime, policy_tag};
 
 use crate::state::quorum::CommitQuorum;
 use crate::state::state_store::StateStore;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::store::{Store, StoreError};
 use crate::table::codec::Row;
+use crate::table::key::UnsyncedRecord;
 
 /// Completes a log message that ends with "quarantined".
 pub(crate) const DURATION: &str = "for one window (a token bucket until it would have refilled, a \
@@ -42,6 +45,19 @@ pub(crate) fn stored_window_ms(store: &dyn Store) -> Result<u64, StoreError> {
     Ok(bytes.map_or(0, u64::from_le_bytes))
 }
 
+/// Metadata key of the [`UnsyncedRecord`], in postcard's encoding. Since cluster version 3.
+const UNSYNCED_KEY: &str = "unsynced_grants";
+
+/// What [`QuarantineManager::save_unsynced`] has persisted, if anything.
+pub(crate) fn stored_unsynced(store: &dyn Store) -> Result<Option<UnsyncedRecord>, StoreError> {
+    let decode = |bytes: Vec<u8>| {
+        postcard::from_bytes(&bytes).map_err(|_| StoreError::MetaUndecodable {
+            name: UNSYNCED_KEY.to_owned(),
+        })
+    };
+    store.meta(UNSYNCED_KEY)?.map(decode).transpose()
+}
+
 /// Changes the quarantines of this node's slots, in the store and in the table.
 #[derive(Debug)]
 pub struct QuarantineManager {
@@ -50,6 +66,7 @@ pub struct QuarantineManager {
     longest_window_ms: AtomicU64,
     /// Serializes writes of the longest window.
     write_lock: Mutex<()>,
+    saved_unsynced: Mutex<Option<UnsyncedRecord>>,
 }
 
 impl QuarantineManager {
@@ -59,6 +76,7 @@ impl QuarantineManager {
     ) -> Result<Self, StoreError> {
         Ok(Self {
             longest_window_ms: AtomicU64::new(stored_window_ms(&**states.store())?),
+            saved_unsynced: Mutex::new(stored_unsynced(&**states.store())?),
             states,
             quorum,
             write_lock: Mutex::new(()),
@@ -117,6 +135,64 @@ impl QuarantineManager {
             self.longest_window_ms.store(window_ms, Ordering::Release);
         }
         Ok(())
+    }
+
+    /// Must be called before anything is granted under `set`, because a later quarantine has to
+    /// cover what it leaves unsynced. Blocks for a synced write if that has changed.
+    pub(crate) fn record_policies(
+        &self,
+        set: &PolicySet,
+        hasher: &KeyHasher,
+    ) -> Result<(), StorageFailed> {
+        let policies = set.policies.iter();
+        let tagged = policies.map(|(name, policy)| (policy_tag(hasher.policy(name)), policy));
+        let unsynced = self.states.table().unsynced();
+        unsynced.on_activation(tagged, self.states.now());
+        self.save_unsynced()
+    }
+
+    /// Persists the table's [`UnsyncedRecord`] if it has changed, and the cluster version allows it.
+    pub(crate) fn save_unsynced(&self) -> Result<(), StorageFailed> {
+        let table = self.states.table();
+        if !self.states.is_persistent() || table.version() < ClusterVersion::V3 {
+            return Ok(());
+        }
+        let mut saved = self.saved_unsynced.lock();
+        let record = table.unsynced().record();
+        if saved.as_ref() != Some(&record) {
+            // The sync blocks this thread's clients, as in `record_window`.
+            let _sync_demand = self.quorum.sync_demand().register();
+            let bytes = postcard::to_vec(&record).expect("a vector grows as needed");
+            self.states
+                .store()
+                .put_meta(UNSYNCED_KEY, &bytes)
+                .map_err(|error| self.states.fail_stop().write_failed(error))?;
+            *saved = Some(record);
+        }
+        Ok(())
+    }
+
+    /// The time left, if a power loss still quarantines a limit of one of these `policies`, or an
+    /// inline limit if those are allowed. Each policy comes with its hash.
+    pub(crate) fn power_loss_left_ms<'a>(
+        &self,
+        policies: impl Iterator<Item = (u64, &'a Policy)>,
+        allows_inline: bool,
+        now: SlotTime,
+    ) -> Option<u64> {
+        let table = self.states.table();
+        let loss = table.quarantines().last_power_loss(now)?;
+        let left_under = |(hash, policy): (u64, &Policy)| {
+            let ttl_ms = table
+                .unsynced()
+                .ttl_at_risk_ms(Some(policy_tag(hash)), policy, now)?;
+            let limits = policy.all_limits().flat_map(Limits::as_slice);
+            let left = |&limit: &Limit| loss.left_after_power_loss(limit, ttl_ms, now);
+            limits.map(left).max()
+        };
+        let inline_ms = allows_inline.then(|| loss.expires_at().ms_since(now));
+        let left = policies.filter_map(left_under).chain(inline_ms);
+        left.max().filter(|&left_ms| left_ms > 0)
     }
 
     /// Takes over the quarantines of slots that this node has just begun to serve.

@@ -56,7 +56,11 @@ pub(crate) fn update(
     let durability = match update {
         // As for every change by an admin, later traffic would not make up for its loss.
         KeyUpdate::Reset => Durability::Fsync,
-        _ => key.query.policy.durability_for(limits),
+        KeyUpdate::Renew(id) => {
+            let renewed = key.stripe.reservations(key.query.id).get(id, key.now)?;
+            key.reservation_durability(limits, renewed.ttl_ms)
+        }
+        _ => key.durability(limits),
     };
     Ok(AppliedUpdate {
         durability,
@@ -100,7 +104,7 @@ pub(crate) fn charge(key: &mut LockedKey<'_>) -> Result<AppliedCharge, UpdateErr
     Ok(AppliedCharge {
         outcome: charge_outcome(key, verdict, limits),
         commit_seq,
-        durability: key.query.policy.durability_for(limits),
+        durability: key.durability(limits),
     })
 }
 
@@ -121,7 +125,7 @@ pub(crate) fn count_report(
     let (_, commit_seq) = count_in_full(key, index, &effective);
     let commit_seq =
         commit_seq.filter(|_| copies::hash_of_windows(key.query.id, limits) == windows);
-    Ok(commit_seq.map(|seq| (seq, key.query.policy.durability_for(limits))))
+    Ok(commit_seq.map(|seq| (seq, key.durability(limits))))
 }
 
 /// Counts the query's cost, whether or not it fits. Returns its commit too.
@@ -336,8 +340,7 @@ pub(crate) fn set_usage(
     // Validate every value before anything changes.
     let mut changes = Vec::new();
     for (&limit, &value) in limits.iter().zip(used) {
-        let quarantine =
-            QuarantineLeft::of_some(key, None, &[limit], effective.limits(), &effective.context);
+        let quarantine = QuarantineLeft::of_some(key, None, &[limit], &effective.context);
         match value {
             Some(_) if Limits::from(limit).needs_reservation() => {
                 return Err(UpdateError::ConcurrencyUsage);

@@ -2,10 +2,14 @@
 
 use std::sync::{Arc, OnceLock};
 
-use ratelimit_algorithm::{CounterSpec, KeyState, Layers, LimitContext, WallClock, WallTime};
-use ratelimit_core::policy::Tolerance;
-use ratelimit_core::types::{RefundTag, SlotTime};
+use ratelimit_algorithm::{
+    CounterSpec, KeyState, Layers, LimitContext, RetiredCapacity, WallClock, WallTime,
+};
+use ratelimit_core::policy::{Durability, Limits, MAX_UNSYNCED_WINDOW_MS, Tolerance};
+use ratelimit_core::types::{ClusterVersion, RefundTag, SlotTime};
 
+use super::unsynced::UnsyncedGrants;
+use crate::state::version_gate::VersionGate;
 use crate::table::commit::CommitSequencer;
 use crate::table::evictor::Evictor;
 use crate::table::query::{KeyQuery, KeyUnavailable};
@@ -20,6 +24,21 @@ pub(in crate::table) enum SlotRole {
     Replica,
 }
 
+/// What operations on any key need to know about their node.
+#[derive(Debug, Default)]
+pub(in crate::table) struct NodeFacts {
+    pub(in crate::table) wall_clock: OnceLock<Arc<dyn WallClock>>,
+    pub(in crate::table) versions: OnceLock<Arc<VersionGate>>,
+    pub(in crate::table) unsynced: UnsyncedGrants,
+}
+
+impl NodeFacts {
+    #[inline]
+    pub(in crate::table) fn version(&self) -> ClusterVersion {
+        self.versions.get().map_or_default(|gate| gate.active())
+    }
+}
+
 /// Exclusive access to one key in a served slot. The slot cannot be frozen while this exists.
 pub(crate) struct LockedKey<'a> {
     pub(super) stripe: StripeGuard<'a>,
@@ -30,7 +49,8 @@ pub(crate) struct LockedKey<'a> {
     tolerance: Option<Tolerance>,
     evictor: &'a Evictor,
     commits: &'a CommitSequencer,
-    wall_clock: &'a OnceLock<Arc<dyn WallClock>>,
+    node: &'a NodeFacts,
+    node_now: SlotTime,
 }
 
 impl<'a> LockedKey<'a> {
@@ -40,7 +60,7 @@ impl<'a> LockedKey<'a> {
         stripes: &'a Stripes,
         evictor: &'a Evictor,
         commits: &'a CommitSequencer,
-        wall_clock: &'a OnceLock<Arc<dyn WallClock>>,
+        node: &'a NodeFacts,
         query: &'a KeyQuery<'a>,
         node_now: SlotTime,
         role: SlotRole,
@@ -57,15 +77,22 @@ impl<'a> LockedKey<'a> {
             tolerance: query.held_tolerance.get(),
             evictor,
             commits,
-            wall_clock,
+            node,
+            node_now,
         })
     }
 
     /// The context of a key that has only sliding windows and token buckets.
     #[inline]
     pub(super) fn context(&self) -> LimitContext<'a> {
+        let retired_capacity = if self.query.is_inline || self.node.version() < ClusterVersion::V3 {
+            RetiredCapacity::Small
+        } else {
+            RetiredCapacity::Large
+        };
         LimitContext {
             tolerance: self.tolerance,
+            retired_capacity,
             ..self.now.into()
         }
     }
@@ -124,7 +151,30 @@ impl<'a> LockedKey<'a> {
     /// It must be read under the lock. A reading from before it could be so old that its period has
     /// ended and been forgotten, and would start again from zero.
     pub(super) fn wall_time(&self) -> Option<WallTime> {
-        self.wall_clock.get().and_then(|clock| clock.read())
+        self.node.wall_clock.get().and_then(|clock| clock.read())
+    }
+
+    /// How durable a change of the key must be, if it has `limits`.
+    #[inline]
+    pub(super) fn durability(&self, limits: &Limits) -> Durability {
+        let unsynced = &self.node.unsynced;
+        unsynced.durability(self.query, limits, self.node_now)
+    }
+
+    /// The same, for a change that opens or renews a reservation. By default, one that would outlast
+    /// the quarantine after a power loss is synced.
+    pub(super) fn reservation_durability(&self, limits: &Limits, ttl_ms: u64) -> Durability {
+        if self.query.policy.durability.is_none() && ttl_ms > MAX_UNSYNCED_WINDOW_MS {
+            return Durability::Fsync;
+        }
+        self.durability(limits)
+    }
+
+    /// See [`UnsyncedGrants::ttl_at_risk_ms`].
+    pub(super) fn ttl_at_risk_ms(&self) -> Option<u64> {
+        let tag = (!self.query.is_inline).then(|| self.query.id.policy_tag());
+        let unsynced = &self.node.unsynced;
+        unsynced.ttl_at_risk_ms(tag, self.query.policy, self.node_now)
     }
 
     /// Makes room for the key's record. Returns `false` if the table is full.

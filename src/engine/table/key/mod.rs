@@ -22,6 +22,7 @@
 //! | `conversion.rs` | How does its usage carry over to them? |
 //! | `names.rs` | Must its record store its name? |
 //! | `outcomes.rs` | Which commit must the response wait for? |
+//! | `unsynced.rs` | Must that commit be synced? |
 
 mod adjustments;
 mod blocks;
@@ -39,6 +40,7 @@ mod reads;
 mod records;
 mod reservations;
 mod shadow;
+mod unsynced;
 mod waiters;
 
 #[cfg(test)]
@@ -49,7 +51,7 @@ pub(crate) use checks::{check, check_prefetched, peek};
 pub(crate) use copies::{CopyGrant, check_copy, hash_of_windows};
 pub(crate) use leases::lease;
 pub(crate) use locked::LockedKey;
-pub(super) use locked::SlotRole;
+pub(super) use locked::{NodeFacts, SlotRole};
 pub(crate) use names::refresh_name;
 pub(crate) use overrides::{
     change_override, lift_denial_block, lift_inline_pause, meets, override_entries,
@@ -59,4 +61,5 @@ pub(crate) use quarantine::may_be_quarantined;
 pub(crate) use reads::{inspect, limits, usage, wait_beneath_block_ms};
 pub(crate) use reservations::reserve;
 pub(crate) use shadow::{decide_shadow, update_shadow};
+pub(crate) use unsynced::{MAX_STAMP_AGE_MS, UnsyncedGrants, UnsyncedRecord};
 pub(crate) use waiters::take_turn;

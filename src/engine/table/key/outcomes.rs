@@ -16,6 +16,7 @@ pub(super) fn decided(
 ) -> StampedVerdict {
     StampedVerdict {
         commit_seq,
+        durability: key.durability(limits),
         ..StampedVerdict::new(verdict, key.query.policy, limits, key.now)
     }
 }

@@ -26,15 +26,14 @@ impl QuarantineLeft {
         limits: &Limits,
         context: &LimitContext<'_>,
     ) -> Self {
-        Self::of_some(key, found, limits.as_slice(), limits, context)
+        Self::of_some(key, found, limits.as_slice(), context)
     }
 
-    /// The same, under only `some` of the key's `limits`.
+    /// The same, under only `some` of the key's limits.
     pub(super) fn of_some(
         key: &LockedKey<'_>,
         found: Option<RecordIndex>,
         some: &[Limit],
-        limits: &Limits,
         context: &LimitContext<'_>,
     ) -> Self {
         let policy = key.query.policy;
@@ -43,11 +42,24 @@ impl QuarantineLeft {
             let Some(quarantine) = key.stripe.quarantine().get(id) else {
                 return 0;
             };
+            let power_loss = quarantine
+                .power_lost_at
+                .and_then(|at| Some((at, key.ttl_at_risk_ms()?)));
             let left_under = |&limit: &Limit| {
-                quarantine
-                    .losses_under(limit, limits, policy)
-                    .filter(|loss| !state.is_exempt(limit, loss.since))
-                    .map(|loss| loss.left_for(limit, policy, context))
+                let of_counts = (
+                    quarantine.since,
+                    quarantine.left_for(limit, policy, context),
+                );
+                let of_unsynced = power_loss.map(|(at, ttl_ms)| {
+                    (
+                        at,
+                        quarantine.left_after_power_loss(limit, ttl_ms, context.now),
+                    )
+                });
+                std::iter::once(of_counts)
+                    .chain(of_unsynced)
+                    .filter(|&(lost_at, _)| !state.is_exempt(limit, lost_at))
+                    .map(|(_, left_ms)| left_ms)
                     .max()
             };
             some.iter().filter_map(left_under).max().unwrap_or(0)

@@ -1,6 +1,6 @@
 //! Opening a reservation: a check whose cost is settled later.
 
-use ratelimit_algorithm::reservation::{Purpose, ReservationRequest};
+use ratelimit_algorithm::reservation::{Purpose, ReservationEntry, ReservationRequest};
 use ratelimit_algorithm::{CounterSpec, Verdict};
 use ratelimit_core::types::{GrantedPermits, ReservationId};
 
@@ -35,7 +35,7 @@ pub(crate) fn reserve(
         .stripe
         .modify_with_reservations(index, |_, open| open.repeat(request, now));
     if let Some(entry) = repeated {
-        let decided = repeat_grant(key, index, &effective, entry.grant);
+        let decided = repeat_grant(key, index, &effective, entry);
         return Ok((decided, Some(entry.id)));
     }
 
@@ -57,7 +57,10 @@ pub(crate) fn reserve(
     key.stripe
         .modify_with_reservations(index, |state, open| open.open(state, request, grant));
     let commit_seq = key.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
-    let decided = outcomes::granted(key, verdict, effective.limits(), commit_seq);
+    let decided = StampedVerdict {
+        durability: key.reservation_durability(effective.limits(), request.ttl_ms),
+        ..outcomes::granted(key, verdict, effective.limits(), commit_seq)
+    };
     Ok((decided, Some(request.id)))
 }
 
@@ -69,7 +72,7 @@ fn repeat_grant(
     key: &mut LockedKey<'_>,
     index: RecordIndex,
     effective: &EffectiveLimits<'_>,
-    grant: GrantedPermits,
+    entry: ReservationEntry,
 ) -> StampedVerdict {
     key.stripe.count_decision(true);
     key.stripe.mark_recent(index);
@@ -83,6 +86,12 @@ fn repeat_grant(
     StampedVerdict {
         tag: key.refund_tag(CounterSpec::all_of(effective.limits())),
         commit_seq: key.record_change(index, StateFlags::NEEDS_FULL_COMMIT),
-        ..StampedVerdict::new(verdict, key.query.policy, effective.limits(), grant.at)
+        durability: key.reservation_durability(effective.limits(), entry.ttl_ms),
+        ..StampedVerdict::new(
+            verdict,
+            key.query.policy,
+            effective.limits(),
+            entry.grant.at,
+        )
     }
 }

@@ -223,6 +223,29 @@ async fn three_nodes_lose_nothing_under_a_policy_without_settings() {
     assert_defaults_lose_nothing(3).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and a quiet machine (tools/test --slow power-cut)"]
+async fn a_volume_that_is_mounted_again_costs_a_quarantine_and_a_kill_does_not() {
+    let mut rack = Rack::with_nodes("a_volume_that_is_mounted_again", 1).await;
+    rack.cluster.kill(0);
+    rack.cluster.restart(0);
+    rack.wait_until_recovered().await;
+    let client = rack.client().await;
+    let spent = client.check("minute", "ada").cost(1000).await.unwrap();
+    assert!(spent.allowed);
+
+    rack.cluster.detach_volume(0);
+    rack.cluster.restart(0);
+    rack.wait_until_recovered().await;
+    let error = rack
+        .client()
+        .await
+        .check("minute", "ada")
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("quarantined"), "{error}");
+}
+
 /// Shows that the other tests can fail: the same cuts take what was not synced, and it is noticed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and a quiet machine (tools/test --slow power-cut)"]
