@@ -28,7 +28,7 @@ async fn only_the_settings_in_the_path_choose_the_key_and_the_status() {
         "",
         "/",
         "?key=new&cost=0",
-        "?key_from=header:x-user&deny_status=404&trusted_proxies=2",
+        "/?key_from=header:x-user&deny_status=404&trusted_proxies=2",
         "/&trusted_proxies=2",
         "/policy=other&key_from=header:x-user",
         "/../policy=other&key_from=header:x-user",
@@ -43,6 +43,22 @@ async fn only_the_settings_in_the_path_choose_the_key_and_the_status() {
     assert!(denied.number("retry-after") > 0);
     let plain_check = || get(node, "/v1/check/api", &client).status;
     assert_eq!([plain_check(), plain_check()], [200, 418]);
+}
+
+#[tokio::test]
+async fn a_header_that_an_application_could_read_as_the_key_is_refused() {
+    let cluster = Cluster::start_with(1, 1, POLICIES, NODE_SETTINGS).await;
+    let path = "/v1/forward-auth/policy=api&key_from=header:x-api-key,client-address";
+    let status = |headers: &[&str]| get(cluster.http(0), path, headers).status;
+    let key = "X-Api-Key: counted";
+
+    for mark in "!#$%&'*+.^_`|~".chars() {
+        let alias = format!("x{mark}API-key: other");
+        assert_eq!(status(&[key, &alias]), 400, "{alias}");
+        assert_eq!(status(&[&alias, "X-Forwarded-For: 192.0.2.1"]), 400);
+    }
+    let unrelated = ["XApiKey: a", "X.Api.Keys: a", "X.Api.Ke: a", "X_User: a"];
+    assert_eq!(status(&[&unrelated[..], &[key]].concat()), 200);
 }
 
 #[tokio::test]
@@ -62,6 +78,9 @@ async fn invalid_settings_are_explained_and_count_nothing() {
         ("&retry_status=204", "from 400 to 599"),
         ("&deny_status=403&deny_status=401", "at most one each"),
         ("&trusted_proxies=17", "from 0 to 16"),
+        ("?&trusted_proxies=2", "in front of the `?`"),
+        ("?&policy=other&key_from=forwarded", "in front of the `?`"),
+        ("?wait_ms=100", "in front of the `?`"),
         ("&cost=0", "unexpected `cost`"),
         ("&key_from=forwarded", "for each limit"),
         ("&policy=other", "for each limit"),

@@ -183,7 +183,7 @@ impl KeySource {
 }
 
 /// Returns the part of a header that is counted, or `None` if the header is absent or has nothing to
-/// count. The header may occur only once.
+/// count. The header may occur only once, and under no other spelling.
 fn header_value<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
@@ -193,6 +193,10 @@ fn header_value<'a>(
     let value = values.next().unwrap_or_default().trim_ascii();
     if values.next().is_some() {
         return Err(bad_request(format!("duplicate key header {name}")));
+    }
+    if let Some(alias) = headers.keys().find(|other| is_alias(other, name)) {
+        let detail = format!("the header {alias} could be read as the key header {name}");
+        return Err(bad_request(detail));
     }
     let text = escape_invalid_utf8(value);
     let counted = match &text {
@@ -205,6 +209,16 @@ fn header_value<'a>(
         Err(error) => return Err(bad_request(format!("invalid key header {name}: {error}"))),
     };
     Ok(Some(key).filter(|key| !key.is_empty()))
+}
+
+/// Whether two names differ only in their punctuation, as `x.api_key` and `x-api-key` do. PHP, WSGI
+/// and CGI turn both into one variable, so the application could use a key that was not counted.
+fn is_alias(one: &HeaderName, other: &HeaderName) -> bool {
+    fn letters(name: &HeaderName) -> impl Iterator<Item = Option<u8>> {
+        let bytes = name.as_str().bytes();
+        bytes.map(|byte| byte.is_ascii_alphanumeric().then_some(byte))
+    }
+    one != other && letters(one).eq(letters(other))
 }
 
 /// Parses the `position`th entry from the end (counting from 1) of a comma-separated header, or

@@ -2,7 +2,8 @@
 //!
 //! Each proxy brings its own settings, so none depends on those of the node. They are in one segment
 //! of the path, because proxies pass on their client's headers, and some append its path or its
-//! query. Everything after that segment is ignored.
+//! query. Everything after that segment is ignored, except that a setting which has slipped behind
+//! a `?` is refused.
 
 use std::borrow::Cow;
 use std::iter::zip;
@@ -33,6 +34,15 @@ const MAX_TRUSTED_PROXIES: u64 = 16;
 
 const EXPECTED: &str = "expected `policy=NAME&key_from=SOURCE` for each limit, and at most one each \
                         of trusted_proxies, wait_ms, deny_status and retry_status";
+
+const SETTING_NAMES: [&str; 6] = [
+    "policy",
+    "key_from",
+    "trusted_proxies",
+    "wait_ms",
+    "deny_status",
+    "retry_status",
+];
 
 /// What a proxy has written into the URL.
 #[derive(Debug)]
@@ -107,6 +117,26 @@ impl<'a> Settings<'a> {
     }
 }
 
+/// Returns the segment with the settings, given the `path` after the prefix.
+///
+/// Caddy's URL ends in a `?`, so a second limit that is appended to it lands in the query, where it
+/// would have no effect. It cannot apply from there, because the query may be a client's. A query
+/// that follows a client's path is certainly the client's.
+fn settings_segment<'a>(path: &'a str, query: Option<&str>) -> Result<&'a str, ApiError> {
+    if let Some((segment, _client_path)) = path.split_once('/') {
+        return Ok(segment);
+    }
+    let pairs = query.unwrap_or_default().split('&');
+    let mut names = pairs.filter_map(|pair| Some(pair.split_once('=')?.0));
+    match names.find(|name| SETTING_NAMES.contains(name)) {
+        Some(name) => Err(bad_request(format!(
+            "`{name}` is behind the `?`; move it in front of the `?`, or end the settings with a \
+             `/` if the proxy passes on its client's query"
+        ))),
+        None => Ok(path),
+    }
+}
+
 fn parse_sources(list: &str, requires_token: bool) -> Result<Vec<KeyFrom>, ApiError> {
     let parse = |text| {
         let reason = match parse_key_source(text) {
@@ -145,8 +175,7 @@ fn parse_status(name: &str, text: &str) -> Result<StatusCode, ApiError> {
 
 /// `GET` and `HEAD /v1/forward-auth/{settings}`.
 pub(super) async fn check(request: ApiRequest) -> ApiResult {
-    let rest = request.path_after(PREFIX);
-    let segment = rest.split_once('/').map_or(rest, |(segment, _)| segment);
+    let segment = settings_segment(request.path_after(PREFIX), request.uri.query())?;
     let settings = Settings::parse(segment, request.api.auth.requires_token())?;
     let Settings {
         deny_status,
