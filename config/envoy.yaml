@@ -116,6 +116,8 @@ static_resources:
                                   - name: ":path"
                                     string_match: { prefix: /login, ignore_case: true }
                             - remote_address: {}
+                      # PHP would read these as `X-Api-Key` too.
+                      request_headers_to_remove: [x.api.key, x.api-key, x-api.key]
                       # If the client sent several API keys, pass on only the one that was counted.
                       request_headers_to_add:
                         - header: { key: x-api-key, value: "%REQ(x-api-key)%" }
