@@ -195,7 +195,8 @@ fn header_value<'a>(
         return Err(bad_request(format!("duplicate key header {name}")));
     }
     if let Some(alias) = headers.keys().find(|other| is_alias(other, name)) {
-        let detail = format!("the header {alias} could be read as the key header {name}");
+        let detail =
+            format!("the header {alias} could be read as the key header {name}; send only {name}");
         return Err(bad_request(detail));
     }
     let text = escape_invalid_utf8(value);
