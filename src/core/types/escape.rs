@@ -1,5 +1,8 @@
 //! Makes keys and other untrusted text safe to display.
 
+use std::borrow::Cow;
+use std::fmt::Write as _;
+
 /// Writes a key so that no other key looks the same.
 ///
 /// Only visible ASCII characters, and single spaces between other characters, can be trusted to
@@ -53,7 +56,7 @@ pub fn escape_truncated(text: &str, max_chars: usize) -> String {
             out.push('…');
             break;
         }
-        if c.is_control() || is_invisible(c) {
+        if is_unprintable(c) {
             out.extend(c.escape_default());
         } else {
             out.push(c);
@@ -66,6 +69,42 @@ pub fn escape_truncated(text: &str, max_chars: usize) -> String {
 /// together with its list of host names.
 pub fn escape(text: &str) -> String {
     escape_truncated(text, 400)
+}
+
+/// Returns `text` as a TOML string that is safe to print, for a line that the user is to copy.
+pub fn quote_for_toml(text: &str) -> String {
+    let escape = |c: char| match (c, u32::from(c)) {
+        ('"' | '\\', _) => format!("\\{c}"),
+        _ if !is_unprintable(c) => c.to_string(),
+        (_, code @ ..=0xffff) => format!("\\u{code:04X}"),
+        (_, code) => format!("\\U{code:08X}"),
+    };
+    format!("\"{}\"", text.chars().map(escape).collect::<String>())
+}
+
+/// Escapes what a JSON writer has left as it is. JSON requires escapes only below U+0020, but a
+/// terminal also obeys U+009B and U+202E. The value of `json` stays the same.
+pub fn escape_in_json(json: &str) -> Cow<'_, str> {
+    let needs_escape = |c| c > ' ' && is_unprintable(c);
+    if !json.contains(needs_escape) {
+        return Cow::Borrowed(json);
+    }
+    let mut out = String::new();
+    for c in json.chars() {
+        if needs_escape(c) {
+            for unit in c.encode_utf16(&mut [0; 2]) {
+                write!(out, "\\u{unit:04x}").ok();
+            }
+        } else {
+            out.push(c);
+        }
+    }
+    Cow::Owned(out)
+}
+
+/// Whether `c` could drive a terminal, or would not be seen in it.
+pub fn is_unprintable(c: char) -> bool {
+    c.is_control() || is_invisible(c)
 }
 
 /// Matches zero-width, bidirectional control and tag characters.
@@ -88,6 +127,12 @@ const fn is_invisible(c: char) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_suggested_string_has_only_the_escapes_of_toml() {
+        let quoted = quote_for_toml("é\"\\\n\u{9b}\u{202e}\u{e0001}");
+        assert_eq!(quoted, r#""é\"\\\u000A\u009B\u202E\U000E0001""#);
+    }
 
     #[test]
     fn control_and_invisible_characters_are_escaped() {

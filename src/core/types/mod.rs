@@ -40,7 +40,9 @@ pub use byte_reader::{ByteReader, MalformedBytes, put_varint};
 pub(crate) use credential::standard_spelling;
 pub use credential::{AmbiguousCredential, header_key, lacks_credential, names_credential};
 pub use durability::DurabilityLevel;
-pub use escape::{escape, escape_key, escape_truncated};
+pub use escape::{
+    escape, escape_in_json, escape_key, escape_truncated, is_unprintable, quote_for_toml,
+};
 pub use grant::{Grant, GrantedPermits, RefundTag, ReservationId};
 pub use hash::{RawKeyHash, StateId, policy_tag};
 pub use header_style::HeaderStyle;

@@ -21,6 +21,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
 
 use super::journal::WithPriority;
+use super::printable::PrintableJson;
 use super::writer::{self, LogQueue};
 
 /// Keeps the trace exporter running, if there is one. Dropping it exports the remaining spans.
@@ -178,7 +179,11 @@ fn subscriber(
         .with_ansi(colour);
     let lines = match format {
         LogFormat::Human => lines.boxed(),
-        LogFormat::Json => lines.json().flatten_event(true).boxed(),
+        LogFormat::Json => lines
+            .json()
+            .flatten_event(true)
+            .map_event_format(PrintableJson)
+            .boxed(),
     };
     tracing_subscriber::registry().with(lines).with(filter)
 }
@@ -212,7 +217,7 @@ mod tests {
         let lines = subscriber(format, filter, colour, move || writer.clone());
         tracing::subscriber::with_default(lines, || {
             tracing::warn!(slot = 7, "slow sync");
-            tracing::debug!("connection closed");
+            tracing::debug!(key = "\u{9b}\u{202e}", "connection closed");
         });
         let bytes = captured.0.lock().clone();
         String::from_utf8(bytes).unwrap()
@@ -242,6 +247,7 @@ mod tests {
         assert_eq!(lines[0]["level"], "WARN");
         assert_eq!(lines[0]["message"], "slow sync");
         assert_eq!(lines[0]["slot"], 7);
+        assert!(line.contains(r#""key":"\u009b\u202e""#), "{line}");
     }
 
     #[test]

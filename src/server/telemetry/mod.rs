@@ -2,6 +2,7 @@
 
 mod journal;
 mod logging;
+mod printable;
 #[cfg(feature = "otlp")]
 mod traces;
 mod writer;
