@@ -1,9 +1,12 @@
 //! Reads lines of bounded length from a file or stdin, plain or gzip.
 //!
+//! A line ends at LF, CRLF or CR.
+//!
 //! Gzip is detected by its magic number, and may have several members, as from `cat a.gz b.gz`.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::mem;
 use std::path::Path;
 
 use flate2::bufread::MultiGzDecoder;
@@ -14,6 +17,9 @@ pub(crate) const MAX_LINE_BYTES: usize = 64 * 1024;
 
 /// The length of the longest magic number in [`detect_compression`].
 const MAX_MAGIC_BYTES: u64 = 6;
+
+/// The magic numbers of `.xlsx` and `.ods`, which are ZIP archives, and of `.xls`.
+const WORKBOOK_MAGIC: [&[u8]; 2] = [b"PK\x03\x04", b"\xd0\xcf\x11\xe0"];
 
 const READ_BUFFER_BYTES: usize = 256 * 1024;
 
@@ -27,6 +33,8 @@ pub(crate) enum OpenError {
     },
     #[error("{path} is compressed with {program}, which is not supported; decompress it first")]
     Compressed { path: String, program: &'static str },
+    #[error("{path} is a workbook or a ZIP archive; save it as CSV, or unpack it")]
+    Workbook { path: String },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,6 +48,8 @@ pub(crate) enum Line<'a> {
 pub(crate) struct LineReader<R> {
     reader: R,
     line: Vec<u8>,
+    /// If so, an LF that comes next belongs to the previous line.
+    is_after_cr: bool,
 }
 
 /// Opens `path`, or stdin for `-`.
@@ -60,6 +70,10 @@ pub(crate) fn open(path: &Path) -> Result<LineReader<Box<dyn BufRead>>, OpenErro
         .take(MAX_MAGIC_BYTES)
         .read_to_end(&mut head)
         .map_err(io_error)?;
+    if WORKBOOK_MAGIC.iter().any(|magic| head.starts_with(magic)) {
+        let path = path.display().to_string();
+        return Err(OpenError::Workbook { path });
+    }
     let program = detect_compression(&head);
     let input = Cursor::new(head).chain(raw);
 
@@ -93,32 +107,38 @@ impl<R: BufRead> LineReader<R> {
         Self {
             reader,
             line: Vec::new(),
+            is_after_cr: false,
         }
     }
 
     /// Returns the next line, or `None` at the end of the input.
     pub(crate) fn next(&mut self) -> io::Result<Option<Line<'_>>> {
-        // The longest line plus CRLF.
-        const MAX_READ: u64 = MAX_LINE_BYTES as u64 + 2;
-        self.line.clear();
-        let mut bounded = self.reader.by_ref().take(MAX_READ);
-        if bounded.read_until(b'\n', &mut self.line)? == 0 {
+        if mem::take(&mut self.is_after_cr) && self.reader.fill_buf()?.starts_with(b"\n") {
+            self.reader.consume(1);
+        }
+        if self.reader.fill_buf()?.is_empty() {
             return Ok(None);
         }
 
-        let has_newline = self.line.pop_if(|&mut last| last == b'\n').is_some();
-        if has_newline {
-            self.line.pop_if(|&mut last| last == b'\r');
+        self.line.clear();
+        loop {
+            let buffer = self.reader.fill_buf()?;
+            let end = buffer.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
+            let length = end.unwrap_or(buffer.len());
+            if self.line.len() <= MAX_LINE_BYTES {
+                self.line.extend_from_slice(&buffer[..length]);
+            }
+            self.is_after_cr = buffer.get(length) == Some(&b'\r');
+            let is_complete = end.is_some() || buffer.is_empty();
+            self.reader.consume(end.map_or(length, |end| end + 1));
+            if is_complete {
+                break;
+            }
         }
-        if self.line.len() <= MAX_LINE_BYTES {
-            return Ok(Some(Line::Text(&self.line)));
+        if self.line.len() > MAX_LINE_BYTES {
+            return Ok(Some(Line::TooLong));
         }
-
-        // Discard the rest of the overlong line.
-        if !has_newline {
-            self.reader.skip_until(b'\n')?;
-        }
-        Ok(Some(Line::TooLong))
+        Ok(Some(Line::Text(&self.line)))
     }
 }
 
@@ -133,7 +153,10 @@ mod tests {
 
     /// Returns the lines of `bytes`, with `<long>` for each that is too long.
     fn lines(bytes: &[u8]) -> Vec<String> {
-        collect(LineReader::new(bytes)).unwrap()
+        let whole = collect(LineReader::new(bytes)).unwrap();
+        let bytewise = LineReader::new(BufReader::with_capacity(1, bytes));
+        assert_eq!(collect(bytewise).unwrap(), whole);
+        whole
     }
 
     fn collect(mut lines: LineReader<impl BufRead>) -> io::Result<Vec<String>> {
@@ -165,6 +188,7 @@ mod tests {
             (&b""[..], vec![]),
             (b"a", vec!["a"]),
             (b"a\r\nb\n\nc", vec!["a", "b", "", "c"]),
+            (b"a\rb\r\rc\r", vec!["a", "b", "", "c"]),
             (b"\xff\n", vec!["\u{fffd}"]),
         ] {
             assert_eq!(lines(bytes), expected);
@@ -174,7 +198,7 @@ mod tests {
     #[test]
     fn an_overlong_line_does_not_affect_its_neighbors() {
         let longest = "x".repeat(MAX_LINE_BYTES);
-        for end in ["\n", "\r\n"] {
+        for end in ["\n", "\r\n", "\r"] {
             for (extra, expected) in [
                 (0, longest.as_str()),
                 (1, "<long>"),

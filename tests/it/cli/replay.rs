@@ -95,6 +95,50 @@ fn replay_recognizes_common_formats_and_wrappers() {
 }
 
 #[test]
+fn replay_reads_lines_that_end_in_a_carriage_return() {
+    let replay = |log: &str| {
+        let arguments = ["policy", "replay", "-", "--limit", "2/min"];
+        ctl_with(&arguments, log.as_bytes())
+    };
+    assert_eq!(replay(&LOG.replace('\n', "\r")), replay(LOG));
+}
+
+#[test]
+fn replay_finds_the_client_behind_a_balancer_or_says_that_it_may_not() {
+    let nginx = |peer: &str, header: &str| {
+        let request = r#"[04/Jan/2027:10:00:01 +0000] "GET / HTTP/1.1" 200 5 "-" "a \"b\"""#;
+        format!("{peer} - - {request} \"{header}\"\n")
+    };
+    let json = |peer: &str, header: &str| {
+        let line =
+            json!({"ts": 1_800_000_000, "remote_addr": peer, "http_x_forwarded_for": header});
+        format!("{line}\n")
+    };
+    let client = "198.51.100.1";
+    let cdn = "203.0.113.9";
+    for (peer, header, flag, expected, warns) in [
+        ("10.0.0.5", client, None, client, false),
+        ("::1", "198.51.100.1, 10.0.0.4", None, client, false),
+        ("10.0.0.5", "10.1.1.1", None, "10.1.1.1", false),
+        (client, client, None, client, false),
+        (client, "-", None, client, false),
+        ("10.0.0.5", "-", None, "10.0.0.5", true),
+        (cdn, client, None, cdn, true),
+        (cdn, "192.0.2.6, 198.51.100.1", Some("1"), client, false),
+        ("10.0.0.5", client, Some("0"), "10.0.0.5", false),
+    ] {
+        let mut arguments = vec!["policy", "replay", "-", "--limit", "1/min", "-o", "json"];
+        arguments.extend(flag.iter().flat_map(|&count| ["--trusted-proxies", count]));
+        let log = nginx(peer, header).repeat(2) + &json(peer, header).repeat(2);
+        let output = ctl_with(&arguments, log.as_bytes());
+        let report = json_of(&output);
+        assert_eq!(report["keys"], 1, "{log}");
+        assert_eq!(report["top"][0]["key"], expected, "{log}");
+        assert_eq!(text(&output.stderr).contains("balancer"), warns, "{log}");
+    }
+}
+
+#[test]
 fn replay_exits_with_2_if_no_request_could_be_read() {
     for (log, by) in [("", "ip"), ("not a request\n", "ip"), (LOG, "user")] {
         let output = ctl_with(

@@ -7,14 +7,15 @@ use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 use std::str::{self, FromStr};
 
-use ratelimit_core::policy::address::{Ipv6Prefix, parse_address};
+use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::types::MAX_KEY_BYTES;
 use regex::bytes::{Captures, Regex, RegexBuilder};
 use serde_json::Value;
 
+use super::client::Client;
 use super::formats::{
-    ANY_TIMESTAMP, IP_FIELDS, PATH_FIELDS, PLACEHOLDERS, TEXT_FORMATS, TIME_FIELDS, USER_FIELDS,
-    WRAPPER_FIELDS,
+    ANY_TIMESTAMP, FORWARDED_FOR_FIELDS, IP_FIELDS, PATH_FIELDS, PLACEHOLDERS, TEXT_FORMATS,
+    TIME_FIELDS, USER_FIELDS, WRAPPER_FIELDS,
 };
 use super::timestamp::TimeFormat;
 
@@ -80,10 +81,17 @@ pub(super) struct LogOptions {
     /// This corresponds to `ipv6_prefix` in limits.toml.
     #[arg(long, default_value_t, value_name = "BITS")]
     ipv6_prefix: Ipv6Prefix,
+    /// Number of proxies in front of the server that has written the log [default: as many as have
+    /// private addresses]
+    ///
+    /// `--by ip` goes back this many entries in X-Forwarded-For. With 0, it uses the address of the
+    /// connection.
+    #[arg(long, value_name = "N")]
+    trusted_proxies: Option<usize>,
     /// Regular expression that parses the lines of a custom text format
     ///
     /// It needs a group named `time` for the timestamp, and a group for the key. For example, `--by
-    /// ip` needs a group named `ip`.
+    /// ip` needs a group named `ip`, and also reads one named `forwarded_for`.
     #[arg(long, value_name = "REGEX", value_parser = parse_pattern)]
     pattern: Option<Regex>,
     /// JSON field that holds the timestamp [default: any of the commonly used fields]
@@ -123,6 +131,8 @@ pub(super) struct LogRequest {
     pub(super) unix_ms: u64,
     /// Bytes that are not valid UTF-8 are escaped as `\xNN`.
     pub(super) key: String,
+    /// The key is an address that may not be the client's.
+    pub(super) may_be_proxy: bool,
 }
 
 #[derive(Debug)]
@@ -201,8 +211,15 @@ impl LineParser {
             .and_then(|time| time_format.parse(str::from_utf8(&time).ok()?))
             .ok_or(LineError::NoTimestamp)?;
 
+        let mut may_be_proxy = false;
         let found = match &options.by {
-            KeySource::Ip => fields.client(),
+            KeySource::Ip => match Client::find(&fields.hops(), options.trusted_proxies) {
+                Some(client) => {
+                    may_be_proxy = client.may_be_proxy;
+                    Some(client.address.to_string().into_bytes())
+                }
+                None => fields.get("host", &[]),
+            },
             KeySource::User => fields.get("user", USER_FIELDS),
             KeySource::Path => fields
                 .get("path", PATH_FIELDS)
@@ -223,6 +240,7 @@ impl LineParser {
             format,
             unix_ms,
             key,
+            may_be_proxy,
         })
     }
 }
@@ -259,19 +277,17 @@ impl Fields<'_> {
         }
     }
 
-    /// Returns the client's address or host name, without a port.
-    fn client(&self) -> Option<Vec<u8>> {
-        let address = if let Some(value) = self.get("ip", IP_FIELDS) {
-            // In `X-Forwarded-For`, only the last entry cannot have been forged by the client.
-            let last_entry = str::from_utf8(&value).ok()?.rsplit(',').next()?;
-            parse_address(last_entry.trim())
-        } else if let Some(value) = self.get("ip_port", &[]) {
-            let (ip, _port) = str::from_utf8(&value).ok()?.rsplit_once(':')?;
-            parse_address(ip)
-        } else {
-            return self.get("host", &[]);
+    /// Returns the entries of `X-Forwarded-For` and the address of the connection, with commas.
+    fn hops(&self) -> String {
+        let without_port = || {
+            let mut address = self.get("ip_port", &[])?;
+            address.truncate(address.iter().rposition(|&byte| byte == b':')?);
+            Some(address)
         };
-        Some(address?.to_string().into_bytes())
+        let forwarded_for = self.get("forwarded_for", FORWARDED_FOR_FIELDS);
+        let connection = self.get("ip", IP_FIELDS).or_else(without_port);
+        let hops: Vec<_> = forwarded_for.into_iter().chain(connection).collect();
+        String::from_utf8_lossy(&hops.join(&b',')).into_owned()
     }
 }
 
@@ -412,11 +428,7 @@ mod tests {
         for (by, key) in [("ip", "192.0.2.1"), ("path", "/a%20b")] {
             let parser = parser(&["--by", by]);
             for &(format, line) in LINES {
-                let expected = Ok(LogRequest {
-                    format,
-                    unix_ms: UNIX_MS,
-                    key: key.to_owned(),
-                });
+                let expected = Ok((format, UNIX_MS, key.to_owned()));
                 for prefix in PREFIXES {
                     let line = format!("{prefix}{line}");
                     for line in [
@@ -424,7 +436,9 @@ mod tests {
                         wrap("log", &line),
                         line,
                     ] {
-                        assert_eq!(parser.parse(line.as_bytes()), expected, "{line}");
+                        let request = parser.parse(line.as_bytes());
+                        let actual = request.map(|it| (it.format, it.unix_ms, it.key));
+                        assert_eq!(actual, expected, "{line}");
                     }
                 }
             }

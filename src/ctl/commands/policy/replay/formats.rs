@@ -3,8 +3,9 @@
 /// A format's name, and a regular expression that matches the start of its lines. The first format
 /// that matches a line applies.
 ///
-/// The groups are `time`, `ip`, `user` and `path`, and two for special cases: `ip_port` always ends
-/// in a port, even after an IPv6 address without brackets, and `host` may be a host name.
+/// The groups are `time`, `ip`, `forwarded_for`, `user` and `path`, and two for special cases:
+/// `ip_port` always ends in a port, even after an IPv6 address without brackets, and `host` may be a
+/// host name.
 /// Placeholders in capitals are defined in [`PLACEHOLDERS`].
 pub(super) const TEXT_FORMATS: &[(&str, &str)] = &[
     // A custom format with two addresses. Either could be the client's, so capture neither.
@@ -24,10 +25,10 @@ pub(super) const TEXT_FORMATS: &[(&str, &str)] = &[
            (?:[^"]* REQUEST)?"#,
     ),
     (
-        // The optional fields are Istio's. The address is the value of `X-Forwarded-For`.
+        // The optional fields are Istio's.
         "Envoy",
         r#"PREFIX \[(?<time>TIME)\] \x20 REQUEST \x20\d+ \x20\S+ (?:\x20\S+ \x20\S+ \x20"[^"]*")?
-           (?:\x20[\d-]+){4} \x20"(?<ip>[^"]*)""#,
+           (?:\x20[\d-]+){4} \x20"(?<forwarded_for>[^"]*)""#,
     ),
     (
         "AWS ELB",
@@ -46,7 +47,12 @@ pub(super) const PLACEHOLDERS: &[(&str, &str)] = &[
     ("PREFIX", r#"(?:[^"]*?(?:[\s|]|\x1b\[0m))??"#),
     (
         "COMBINED",
-        r#"(?<user>-|[^-\["][^\["]*) \x20 \[(?<time>TIME)\] (?:\x20 REQUEST)?"#,
+        r#"(?<user>-|[^-\["][^\["]*) \x20 \[(?<time>TIME)\] (?:\x20 REQUEST FORWARDED?)?"#,
+    ),
+    // The format `main` of nginx has `X-Forwarded-For` after the referrer and the user agent.
+    (
+        "FORWARDED",
+        r#"(?:\x20\d+ \x20\S+ (?:\x20"(?:[^"\\]|\\.)*"){2} \x20"(?<forwarded_for>[^"]*)")"#,
     ),
     (
         "REQUEST",
@@ -81,8 +87,13 @@ pub(super) const TIME_FIELDS: &[&str] = &[
 pub(super) const IP_FIELDS: &[&str] = &[
     "request.client_ip", "request.remote_ip", "request.remote_addr", "client_ip", "clientip",
     "ClientHost", "ClientIP", "httpRequest.remoteIp", "client.ip", "source.ip", "remote_addr",
-    "remote_ip", "downstream_remote_address", "req.remoteAddress", "ip", "x_forwarded_for",
-    "x-forwarded-for",
+    "remote_ip", "downstream_remote_address", "req.remoteAddress", "ip",
+];
+
+#[rustfmt::skip]
+pub(super) const FORWARDED_FOR_FIELDS: &[&str] = &[
+    "http_x_forwarded_for", "x_forwarded_for", "x-forwarded-for", "request.headers.X-Forwarded-For",
+    "request_X-Forwarded-For",
 ];
 
 pub(super) const USER_FIELDS: &[&str] = &[

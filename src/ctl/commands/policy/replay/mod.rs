@@ -3,6 +3,7 @@
 //! The requests are decided offline by the server's own algorithm, using the log's timestamps.
 
 mod access_log;
+mod client;
 mod formats;
 mod timestamp;
 mod traffic;
@@ -43,6 +44,10 @@ The command recognizes these log formats:
 
 A line may have a prefix from syslog, Docker Compose or Kubernetes. It may also
 be wrapped in JSON by Docker or journald.
+
+If a request came from a private address and the log has X-Forwarded-For, its
+client is the last public address in that header. Behind a proxy with a public
+address, such as a CDN, pass --trusted-proxies.
 
 The command skips and reports the lines that it cannot parse, and those that
 lack the key. If it has to skip every line, it exits with 2. It holds the log in
@@ -96,6 +101,7 @@ impl ReplayArgs {
 
         let traffic = Traffic::read(&self.log, &LineParser::new(self.log_options.clone()))?;
         traffic.report_skipped_lines();
+        traffic.report_possible_proxies();
         if traffic.requests().is_empty() {
             let message = format!("no requests could be read from {}", self.log.display());
             let hint =

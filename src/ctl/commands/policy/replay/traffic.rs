@@ -36,6 +36,8 @@ pub(super) struct Traffic {
     key_indices: HashMap<Arc<str>, u32>,
     /// The number of requests in each log format.
     formats: BTreeMap<&'static str, u64>,
+    /// The number of requests whose key may be the address of a proxy.
+    from_possible_proxies: usize,
     skipped_lines: u64,
     skipped_examples: Vec<String>,
 }
@@ -54,6 +56,7 @@ impl Traffic {
                 Ok(Some(Line::Text(line))) => match parser.parse(line) {
                     Ok(request) => {
                         *traffic.formats.entry(request.format).or_default() += 1;
+                        traffic.from_possible_proxies += usize::from(request.may_be_proxy);
                         traffic.add(request.unix_ms, &request.key)?;
                     }
                     Err(error) => traffic.skip(|| {
@@ -121,6 +124,18 @@ impl Traffic {
         output::eprint_line(&format!("{count} skipped, starting with:"));
         for example in &self.skipped_examples {
             output::eprint_line(&format!("  {example}"));
+        }
+    }
+
+    /// Warns if most requests may have been counted under the address of a proxy.
+    pub(super) fn report_possible_proxies(&self) {
+        if self.from_possible_proxies > self.requests.len() / 2 {
+            output::eprint_line(
+                "warning: most addresses are private or forward for others, so a load balancer or \
+                 a CDN may be counted as one client\n\
+                 hint: log X-Forwarded-For, and pass the number of proxies as --trusted-proxies; \
+                 if there are none, pass 0",
+            );
         }
     }
 
