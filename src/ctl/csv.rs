@@ -1,12 +1,30 @@
 //! Writes CSV (RFC 4180) that is safe to print or to open in a spreadsheet, although end users
 //! choose the keys in it.
 
-use crate::format::escape_truncated;
+use std::io::{self, Write};
 
-/// Formats one record, with its line break.
-pub(crate) fn record(fields: &[String]) -> String {
-    let fields: Vec<_> = fields.iter().map(|text| field(text)).collect();
-    fields.join(",") + "\n"
+use csv::{ErrorKind, WriterBuilder};
+
+use crate::format::{escape_truncated, escape_where};
+
+pub(crate) fn write(
+    records: impl Iterator<Item = Vec<String>>,
+    output: impl Write,
+) -> io::Result<()> {
+    // Some spreadsheets also split at semicolons. The writer quotes a field that contains its
+    // comment character.
+    let mut writer = WriterBuilder::new().comment(Some(b';')).from_writer(output);
+    for record in records {
+        let fields = record.iter().map(|text| field(text));
+        // The crate's own conversion would hide a broken pipe.
+        writer
+            .write_record(fields)
+            .map_err(|error| match error.kind() {
+                ErrorKind::Io(cause) => io::Error::new(cause.kind(), error),
+                _ => error.into(),
+            })?;
+    }
+    writer.flush()
 }
 
 fn field(text: &str) -> String {
@@ -16,25 +34,39 @@ fn field(text: &str) -> String {
         return text.to_owned();
     }
 
-    let printable = escape_truncated(&text.replace('\\', r"\\"), usize::MAX);
+    let mut printable = escape_truncated(&text.replace('\\', r"\\"), usize::MAX);
+    // Readers trim a cell, which would turn this key into another.
+    if printable.trim() != printable {
+        printable = escape_where(&printable, char::is_whitespace);
+    }
 
     // A spreadsheet evaluates a cell that starts like a formula, even in quotes (CWE-1236), but not
     // after an apostrophe. In many locales it also starts a new cell after each semicolon.
     let mut field = String::new();
     for cell in printable.split_inclusive(';') {
-        let content = cell.trim_start_matches(|c: char| c.is_whitespace() || c == '"');
-        // A key's own apostrophe gets one too, so that `=1` and `'=1` stay different.
-        if content.starts_with(['=', '+', '-', '@', '\'']) {
+        if needs_guard(cell) {
             field.push('\'');
         }
         field.push_str(cell);
     }
+    field
+}
 
-    if field.contains([',', ';', '"', ' ']) {
-        format!("\"{}\"", field.replace('"', "\"\""))
-    } else {
-        field
-    }
+fn needs_guard(cell: &str) -> bool {
+    let content = cell.trim_start_matches(|c: char| c.is_whitespace() || c == '"');
+    // A key's own apostrophe gets one too, so that `=1` and `'=1` stay different.
+    content.starts_with(['=', '+', '-', '@', '\''])
+}
+
+/// Removes the apostrophes that [`write()`] and other programs put before a formula.
+pub(crate) fn remove_formula_guards(field: &str) -> String {
+    let cells = field.split_inclusive(';');
+    cells
+        .map(|cell| {
+            let guarded = cell.strip_prefix('\'').filter(|rest| needs_guard(rest));
+            guarded.unwrap_or(cell)
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -52,10 +84,23 @@ mod tests {
             ("'=1+1", "''=1+1"),
             ("+1", "'+1"),
             ("-1", "'-1"),
-            (" @SUM(A1)", r#""' @SUM(A1)""#),
+            (" @SUM(A1)", r"\u{20}@SUM(A1)"),
+            ("a; @SUM(A1)", r#""a;' @SUM(A1)""#),
+            ("a;b", r#""a;b""#),
             ("a;=1+1", r#""a;'=1+1""#),
         ] {
-            assert_eq!(field(key), expected);
+            let mut written = Vec::new();
+            write([vec![key.to_owned()]].into_iter(), &mut written).unwrap();
+            assert_eq!(String::from_utf8(written).unwrap(), format!("{expected}\n"));
         }
+    }
+
+    #[test]
+    fn a_broken_pipe_keeps_its_kind() {
+        let (reader, writer) = io::pipe().unwrap();
+        drop(reader);
+        let records = std::iter::repeat(vec!["key".to_owned()]);
+        let error = write(records, writer).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::BrokenPipe);
     }
 }

@@ -121,6 +121,19 @@ pub(crate) fn abbreviate_key(key: &str, width: usize) -> String {
     shown + &ending
 }
 
+/// Writes the characters that `is_escaped` selects like `\u{202e}`.
+pub(crate) fn escape_where(text: &str, is_escaped: impl Fn(char) -> bool) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        if is_escaped(c) {
+            escaped.extend(c.escape_unicode());
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
 /// The width of `text` in a terminal, where a character such as `田` takes two columns.
 pub(crate) fn columns(text: &str) -> usize {
     Span::raw(text).width()

@@ -15,6 +15,7 @@ mod format;
 mod help;
 mod import;
 mod interrupt;
+mod json;
 mod lines;
 mod output;
 mod pattern_key;

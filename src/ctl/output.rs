@@ -8,9 +8,11 @@ use anstream::{AutoStream, ColorChoice};
 use anstyle::{AnsiColor, Style};
 use comfy_table::{CellAlignment, presets};
 use ratatui::crossterm::terminal;
+use ratelimit_core::types::is_unprintable;
 use serde::Serialize;
 
-use crate::csv;
+use crate::format::escape_where;
+use crate::{csv, json};
 
 pub(crate) const GREEN: Style = AnsiColor::Green.on_default();
 pub(crate) const RED: Style = AnsiColor::Red.on_default();
@@ -123,12 +125,10 @@ impl Output {
     /// JSON and CSV are written as they are produced, because a listing can be very long.
     fn write(self, value: &impl Render, writer: &mut impl Write) -> io::Result<()> {
         if self.is_csv() {
-            let mut lines = value.records().map(|row| csv::record(&row));
-            return lines.try_for_each(|line| writer.write_all(line.as_bytes()));
+            return csv::write(value.records(), writer);
         }
         if self.format == OutputFormat::Json {
-            serde_json::to_writer(&mut *writer, value)?;
-            return writeln!(writer);
+            return json::write_line(value, writer);
         }
 
         let width = if self.is_interactive() {
@@ -138,8 +138,18 @@ impl Output {
         };
         let mut page = Page::new(self.color, width);
         value.render(&mut page);
+        // A policy file that is redirected must stay exactly as it is.
+        if self.is_interactive() {
+            page.text = for_terminal(&page.text);
+        }
         writer.write_all(page.text.as_bytes())
     }
+}
+
+/// Escapes what a policy file or a node's message may quote as it is, such as U+009B and U+202E. The
+/// control characters of ASCII stay, since they are our own colors and line breaks.
+fn for_terminal(text: &str) -> String {
+    escape_where(text, |c| !c.is_ascii() && is_unprintable(c))
 }
 
 /// In characters, or `None` if unknown.
@@ -196,7 +206,7 @@ fn write_stdout(text: &str) -> Result<(), StdoutError> {
 
 /// Prints a line to stderr. Unlike `eprintln!`, this does not panic if stderr is closed.
 pub(crate) fn eprint_line(line: &str) {
-    writeln!(io::stderr(), "{line}").ok();
+    writeln!(io::stderr(), "{}", for_terminal(line)).ok();
 }
 
 /// A table with one row for each `R`. It is built column by column, so that each header stands

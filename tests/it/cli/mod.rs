@@ -17,5 +17,6 @@ mod pattern_keys;
 mod policy;
 mod replay;
 mod saved_files;
+mod terminal;
 mod usage;
 mod wal;

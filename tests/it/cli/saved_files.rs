@@ -95,16 +95,52 @@ fn a_node_reads_all_its_files_with_a_byte_order_mark() {
 }
 
 #[test]
+fn plans_are_imported_from_a_table() {
+    let server = InProcessNode::from_toml(POLICIES);
+    let run = |arguments: &[&str]| server.ctl(arguments);
+    let import = "override import --policy api";
+    let [_, unicode_text] = saved_on_windows("policy\tkey\ttier\napi\tJosé\tpro\n");
+    for (file, key) in [
+        ("\u{feff}key,tier\r\nexcel,pro\r\n".as_bytes(), "excel"),
+        (b"key,tier,reset_day\n\"A, Inc.\",pro,\n", "A, Inc."),
+        (b"Key;Tier;Time zone\r\n;;\r\n007;pro;\r\n", "007"),
+        (unicode_text.as_slice(), "José"),
+    ] {
+        let imported = with_file(run, import, file);
+        assert_eq!(text(&imported.stdout), "imported 1 override\n");
+        assert_eq!(server.json(&["override", "get", "api", key])["tier"], "pro");
+    }
+
+    let rounded = "key,tier\n1.2E+11,pro\n";
+    for (command, file, code, cause) in [
+        ("override import", "key,tier\na,pro", 1, "pass --policy"),
+        (import, "policy,key,tier\nb,a,pro", 1, "--policy is `api`"),
+        (
+            import,
+            "key,plan,reset_day\na,pro,2",
+            1,
+            "`plan` is unknown",
+        ),
+        (import, rounded, 1, "line 2: the key is a number in"),
+        (import, "PK\x03\x04", 2, "save it as CSV"),
+    ] {
+        assert_refused(&with_file(run, command, file), code, cause);
+    }
+    let literal = with_file(run, &format!("{import} --literal"), rounded);
+    assert_eq!(text(&literal.stdout), "imported 1 override\n");
+}
+
+#[test]
 fn overrides_in_another_format_get_a_sample_line_that_works() {
     let server = InProcessNode::from_toml(POLICIES);
     let run = |arguments: &[&str]| server.ctl(arguments);
     for contents in [
-        "\u{feff}Policy;Key;Tier\r\napi;acme;pro\r\n",
+        "api;acme;pro\r\n",
         "192.0.2.1\n192.0.2.2\n",
         "[\n  {\n    \"policy\": \"api\"\n  }\n]\n",
     ] {
         let refused = with_file(run, "override import --skip-invalid", contents);
-        assert_refused(&refused, 1, "not in the JSON Lines format");
+        assert_refused(&refused, 1, "line 1: the file must start with a header");
         let printed = text(&refused.stderr);
         let sample = &printed[printed.find('{').unwrap()..=printed.find('}').unwrap()];
         assert!(with_file(run, "override import", sample).status.success());

@@ -112,6 +112,24 @@ fn an_import_finds_each_quota_in_its_keys_plan() {
 }
 
 #[test]
+fn an_import_reads_what_pandas_and_our_own_listing_write() {
+    let old = InProcessNode::from_toml(POLICIES);
+    let from_pandas = r#"{"key":42,"quota":"calendar-month","used":420.0}"#;
+    let lines = line("+4915112345", "month", 7) + from_pandas;
+    let imported = import(&old, &lines, &[]);
+    assert!(imported.status.success(), "{imported:?}");
+
+    let listing = old.ctl(&["usage", "api", "--type", "calendar_quota", "-o", "csv"]);
+    let table = text(&listing.stdout);
+    let new = InProcessNode::from_toml(POLICIES);
+    let of_other_policy = import(&new, &table.replace("\napi,", "\ntrial,"), &[]);
+    assert!(text(&of_other_policy.stderr).starts_with("line 2: `policy` is `trial`"));
+    assert!(import(&new, table, &[]).status.success());
+    assert_eq!(used(&new, "42"), json!([0, 420]));
+    assert_eq!(used(&new, "+4915112345"), json!([0, 7]));
+}
+
+#[test]
 fn one_invalid_line_stops_an_import_unless_it_is_skipped() {
     let node = InProcessNode::from_toml(POLICIES);
     node.json(&["override", "set", "api", "big", "--tier", "unmetered"]);

@@ -62,11 +62,11 @@ fn assert_cli_lists_the_fullest_keys(cluster: &Cluster) {
     assert_eq!(table.lines().count(), 3, "{table}");
     assert!(table.contains("95.0 %"), "{table}");
 
-    // Without the last two columns, which depend on the time.
+    // Without the last three columns, of which two depend on the time.
     let csv = list("csv");
     let rows: Vec<_> = csv
         .lines()
-        .map(|line| line.rsplitn(3, ',').last().unwrap())
+        .map(|line| line.rsplitn(4, ',').last().unwrap())
         .collect();
     let expected = [
         "policy,key,tier,type,window_ms,limit,used,remaining,share",

@@ -16,6 +16,7 @@ use super::text::describe_limits;
 use crate::connect::Connector;
 use crate::error::CliError;
 use crate::format::{duration, escape, escape_key, or_blank, plural};
+use crate::json;
 use crate::output::{Output, Page, Render, StdoutError, Table};
 use crate::progress::Progress;
 use crate::retry::retry;
@@ -205,9 +206,8 @@ impl ExportArgs {
             if object.automatic {
                 return Ok(ControlFlow::Continue(()));
             }
-            let line = serde_json::to_string(&ExportLine::new(object, read_at_ms))
-                .map_err(CliError::internal)?;
-            writeln!(writer, "{line}").map_err(&write_error)?;
+            let line = ExportLine::new(object, read_at_ms);
+            json::write_line(&line, &mut writer).map_err(&write_error)?;
             count += 1;
             Ok(ControlFlow::Continue(()))
         };

@@ -1,8 +1,8 @@
-//! `override import`: validates a whole export, and then sets its overrides.
+//! `override import`: validates a whole file, and then sets its overrides.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::io::{self, BufRead};
+use std::io::BufRead;
 use std::path::PathBuf;
 
 use ratelimit_client::Client;
@@ -19,7 +19,7 @@ use crate::connect::Connector;
 use crate::error::CliError;
 use crate::format::plural;
 use crate::import::{
-    InvalidLines, MAX_REPORTED_LINES, active_policies, parse_line, read_error, request_all,
+    Columns, InvalidLines, MAX_REPORTED_LINES, Source, active_policies, request_all,
 };
 use crate::lines::{self, LineReader};
 use crate::output::{self, Output, Page, Render};
@@ -27,6 +27,14 @@ use crate::progress::Progress;
 use crate::retry::retry;
 
 const HELP: &str = "\
+The file is either JSON Lines, as `override export` writes them, or CSV with a header:
+  key,tier,reset_day
+  acme,pro,15
+
+The other columns are policy, limits, timezone, expires_in_ms, note, key_hash, layer and \
+exported_at_ms. To have a column ignored, start its name with `#`. Cells may be separated by \
+commas, semicolons, tabs or `|`.
+
 The command first checks the whole file against the active policies, which takes about 160 MB of \
 memory per million lines. It imports nothing if a line is invalid, or if two lines set the same \
 layer of the same key.
@@ -40,13 +48,25 @@ The command retries its requests during an outage. If the import still fails, it
 again. Do not change the overrides of the same keys while an import is running, because it may \
 undo your changes.";
 
-const FORMAT_HINT: &str = r#"write one JSON object on each line, as `override export` does: {"policy":"api","key":"203.0.113.7","limits":["blocked"]} or {"policy":"api","key":"acme","tier":"pro"}"#;
+const FORMAT_HINT: &str = r#"start a CSV file with a header such as `policy,key,tier`, or with `key,tier` if you pass --policy; or write one JSON object on each line: {"policy":"api","key":"acme","tier":"pro"}"#;
+
+#[rustfmt::skip]
+const COLUMNS: &[&str] = &[
+    "policy", "key", "tier", "limits", "reset_day", "timezone", "expires_in_ms", "note", "key_hash",
+    "layer", "exported_at_ms",
+];
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(super) struct ImportArgs {
-    /// File with one override per line, or `-` for stdin. It may be compressed with gzip
+    /// CSV or JSON Lines with one override per line, or `-` for stdin. It may be compressed with gzip
     file: PathBuf,
+    /// Policy of the overrides, if the file does not name it
+    #[arg(long, value_name = "NAME")]
+    policy: Option<String>,
+    /// Accept keys that look like a range or a prefix, or as if a spreadsheet had changed them
+    #[arg(long)]
+    literal: bool,
     /// Import the valid lines even if other lines are invalid
     ///
     /// A line is invalid, for example, if its policy no longer exists.
@@ -58,9 +78,7 @@ impl ImportArgs {
     pub(super) async fn run(self, connector: &Connector, output: Output) -> Result<(), CliError> {
         let reader = lines::open(&self.file).map_err(CliError::usage)?;
         let (policies, hasher) = active_policies(connector).await?;
-        let file = ImportFile::read(reader, &policies, hasher)
-            .map_err(|error| read_error(&self.file, error))?;
-        file.invalid.refuse_other_format(&self.file, FORMAT_HINT)?;
+        let file = self.read(reader, &policies, hasher)?;
         for note in file.notes(&policies) {
             output::eprint_line(&note);
         }
@@ -76,9 +94,47 @@ impl ImportArgs {
             skipped: file.invalid.count,
         })?)
     }
+
+    fn read(
+        &self,
+        reader: LineReader<impl BufRead>,
+        policies: &PolicySet,
+        hasher: KeyHasher,
+    ) -> Result<ImportFile, CliError> {
+        // The first column is the policy.
+        let (required, optional) = COLUMNS.split_at(usize::from(self.policy.is_none()));
+        let source = Source {
+            path: &self.file,
+            columns: Columns {
+                required,
+                optional,
+                ignores_others: false,
+            },
+            is_literal: self.literal,
+            hint: FORMAT_HINT,
+        };
+        let mut file = ImportFile::new(hasher);
+        let add = |number, object| file.add(number, &self.complete(object)?, policies);
+        file.invalid = source.read(reader, add)?;
+        Ok(file)
+    }
+
+    /// Adds what the flags say to a line.
+    fn complete(&self, mut object: ExportLine) -> Result<ExportLine, String> {
+        match (&self.policy, object.policy.as_str()) {
+            (None, "") => return Err("the line has no `policy`; add it, or pass --policy".into()),
+            (Some(flag), "") => object.policy.clone_from(flag),
+            (Some(flag), own) if flag != own => {
+                return Err(format!("`policy` is `{own}`, but --policy is `{flag}`"));
+            }
+            _ => {}
+        }
+        object.literal |= self.literal;
+        Ok(object)
+    }
 }
 
-/// A line that has been validated. It is kept as text, which is a fraction of its parsed size.
+/// A line that has been validated. It is kept as JSON, which is a fraction of its parsed size.
 #[derive(Debug)]
 struct ValidLine {
     number: u64,
@@ -87,7 +143,9 @@ struct ValidLine {
 
 impl ValidLine {
     fn parse(&self) -> (ExportLine, OverridePatch) {
-        parse(&self.json).expect("the line was validated")
+        let object = serde_json::from_slice(&self.json).expect("an `ExportLine` wrote it");
+        let patch = patch_of(&object).expect("the line was validated");
+        (object, patch)
     }
 
     /// Returns false if the override has ended since its export.
@@ -122,25 +180,24 @@ struct ImportFile {
 }
 
 impl ImportFile {
-    fn read(
-        reader: LineReader<impl BufRead>,
-        policies: &PolicySet,
-        hasher: KeyHasher,
-    ) -> io::Result<Self> {
-        let mut file = Self {
+    fn new(hasher: KeyHasher) -> Self {
+        Self {
             hasher,
             valid: Vec::new(),
             index_of_layer: HashMap::new(),
             invalid: InvalidLines::default(),
-        };
-        file.invalid = InvalidLines::find(reader, |number, json| file.add(number, json, policies))?;
-        Ok(file)
+        }
     }
 
-    fn add(&mut self, number: u64, json: &[u8], policies: &PolicySet) -> Result<(), String> {
-        let (object, patch) = parse(json)?;
-        validate(&object, &patch, policies)?;
-        let layer = LayerId::new(&object, patch.value().layer(), policies, &self.hasher)?;
+    fn add(
+        &mut self,
+        number: u64,
+        object: &ExportLine,
+        policies: &PolicySet,
+    ) -> Result<(), String> {
+        let patch = patch_of(object)?;
+        validate(object, &patch, policies)?;
+        let layer = LayerId::new(object, patch.value().layer(), policies, &self.hasher)?;
         match self.index_of_layer.entry(layer) {
             Entry::Occupied(first) => {
                 let first = self.valid[*first.get()].number;
@@ -148,7 +205,9 @@ impl ImportFile {
             }
             Entry::Vacant(entry) => {
                 entry.insert(self.valid.len());
-                let json = json.into();
+                let json = serde_json::to_vec(object).map_err(|error| error.to_string())?;
+                // A copy has no spare capacity.
+                let json = json.as_slice().into();
                 self.valid.push(ValidLine { number, json });
                 Ok(())
             }
@@ -184,11 +243,9 @@ impl ImportFile {
     }
 }
 
-fn parse(json: &[u8]) -> Result<(ExportLine, OverridePatch), String> {
-    let object: ExportLine = parse_line(json)?;
-    let patch = OverridePatch::try_replace(object.value()?)?
-        .literal(object.literal || object.key_hash.is_some());
-    Ok((object, patch))
+fn patch_of(object: &ExportLine) -> Result<OverridePatch, String> {
+    let patch = OverridePatch::try_replace(object.value()?)?;
+    Ok(patch.literal(object.literal || object.key_hash.is_some()))
 }
 
 /// Identifies one layer of one key.
@@ -284,12 +341,15 @@ mod tests {
     fn read(text: &str) -> ImportFile {
         let policies = "policy.api = { limit = '1/s', tier.pro = '9/s' }";
         let policies = PolicyFile::parse("f", policies).unwrap().value;
-        ImportFile::read(
-            LineReader::new(text.as_bytes()),
-            &policies,
-            KeyHasher::new(&[0; 16]),
-        )
-        .unwrap()
+        let arguments = ImportArgs {
+            file: PathBuf::new(),
+            policy: None,
+            literal: false,
+            skip_invalid: false,
+        };
+        let reader = LineReader::new(text.as_bytes());
+        let hasher = KeyHasher::new(&[0; 16]);
+        arguments.read(reader, &policies, hasher).unwrap()
     }
 
     #[test]
@@ -299,6 +359,8 @@ mod tests {
         for (line, expected) in [
             (r#"{"policy":"api""#, "EOF while parsing an object at column"),
             (r#"{"policy":"api","key":"k","teir":"pro"}"#, "unknown field `teir`"),
+            (r#"{"key":"k","tier":"pro"}"#, "the line has no `policy`"),
+            (r#"{"policy":"api","key":"k","reset_day":300}"#, "`reset_day`: 300 is too large"),
             (r#"{"policy":"api","key":"k"}"#, "the override is empty"),
             (r#"{"policy":"api","key":"k","tier":"pro","layer":"temporary"}"#, "`layer` is `temporary`, but"),
             (r#"{"policy":"api","key":"k","limits":"blocked","automatic":true}"#, "only `block_for`"),
@@ -320,7 +382,7 @@ mod tests {
 
     #[test]
     fn all_invalid_lines_are_counted_but_only_the_first_are_reported() {
-        let invalid = read(&"x\n".repeat(500)).invalid;
+        let invalid = read(&"{}\n".repeat(500)).invalid;
         assert_eq!(
             (invalid.count, invalid.errors.len()),
             (500, MAX_REPORTED_LINES)

@@ -6,29 +6,38 @@ use ratelimit_core::types::KeyHash;
 use ratelimit_server::json::OverrideBody;
 use serde::{Deserialize, Serialize};
 
+use crate::import::fields;
+
 /// An [`OverrideBody`] that also says how to read its key. People write such lines too, so an
 /// import accepts some shorter forms.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an override object")]
 pub(super) struct ExportLine {
+    /// An import may name it with `--policy` instead.
+    #[serde(default)]
     pub(super) policy: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(deserialize_with = "fields::key")]
     pub(super) key: String,
     /// Replaces `key` in the export of a secret key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) key_hash: Option<String>,
     /// It follows from the other fields, so an import can do without it.
+    #[serde(skip_serializing_if = "Option::is_none")]
     layer: Option<OverrideLayer>,
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<LimitList>,
     #[serde(skip_serializing_if = "Option::is_none")]
     tier: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "fields::optional_number")]
     expires_in_ms: Option<u64>,
     /// The Unix time from which `expires_in_ms` counts. Without it, that counts from the import.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "fields::optional_number")]
     exported_at_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "fields::optional_number")]
     reset_day: Option<u8>,
     #[serde(skip_serializing_if = "Option::is_none")]
     timezone: Option<String>,

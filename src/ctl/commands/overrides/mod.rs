@@ -35,6 +35,7 @@ Examples:
   ratelimitctl override list --policy api
   ratelimitctl override export overrides.jsonl
   ratelimitctl override import overrides.jsonl
+  ratelimitctl override import customers.csv --policy api
 
 An override changes the limits of one key. A key can have up to three overrides at once, one in \
 each of these layers:
@@ -77,7 +78,7 @@ enum OverrideCommand {
     List(export::ListArgs),
     /// Write the overrides to a file, as JSON Lines
     Export(export::ExportArgs),
-    /// Set the overrides from a file that `export` has written
+    /// Set overrides from a CSV file, or from a file that `export` has written
     Import(import::ImportArgs),
 }
 

@@ -17,6 +17,14 @@ pub(super) fn window(usage: &LimitUsage) -> String {
     }
 }
 
+/// The name by which an import finds a calendar quota. Other limits have none.
+pub(super) fn quota(usage: &LimitUsage) -> String {
+    match usage.definition.algorithm() {
+        Algorithm::CalendarQuota(period) => format!("calendar-{period}"),
+        _ => String::new(),
+    }
+}
+
 pub(super) fn block(block: &BlockBody) -> String {
     match block.expires_in_ms {
         Some(ms) => format!("blocked for {}", duration(ms)),

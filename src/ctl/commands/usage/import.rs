@@ -13,13 +13,18 @@ use serde::{Deserialize, Serialize};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{escape, plural};
-use crate::import::{InvalidLines, active_policies, parse_line, read_error, request_all};
+use crate::import::{Columns, InvalidLines, Source, active_policies, fields, request_all};
 use crate::lines;
 use crate::output::{Output, Page, Render};
 use crate::retry::retry;
 
-const FORMAT_HINT: &str =
-    r#"write one JSON object on each line: {"key":"acme","quota":"calendar-month","used":4200}"#;
+const FORMAT_HINT: &str = r#"start a CSV file with the header `key,quota,used`, or write one JSON object on each line: {"key":"acme","quota":"calendar-month","used":4200}"#;
+
+const COLUMNS: Columns = Columns {
+    required: &["key", "quota", "used"],
+    optional: &["policy"],
+    ignores_others: true,
+};
 
 /// One line of the file.
 #[derive(Debug, Deserialize)]
@@ -28,9 +33,13 @@ const FORMAT_HINT: &str =
     expecting = "an object with `key`, `quota` and `used`"
 )]
 struct UsageLine {
+    /// `usage -o csv` writes it.
+    policy: Option<String>,
+    #[serde(deserialize_with = "fields::key")]
     key: String,
     /// A quota is named by its period, because its size and position differ from plan to plan.
     quota: String,
+    #[serde(deserialize_with = "fields::number")]
     used: u64,
 }
 
@@ -72,10 +81,14 @@ impl Import<'_> {
         }
 
         let mut quotas = BTreeMap::new();
-        let add = |line, json: &[u8]| self.add(&mut quotas, line, json, &policies);
-        let mut invalid =
-            InvalidLines::find(reader, add).map_err(|error| read_error(path, error))?;
-        invalid.refuse_other_format(path, FORMAT_HINT)?;
+        let source = Source {
+            path,
+            columns: COLUMNS,
+            is_literal: self.is_literal,
+            hint: FORMAT_HINT,
+        };
+        let add = |line, object| self.add(&mut quotas, line, object, &policies);
+        let mut invalid = source.read(reader, add)?;
 
         connector
             .with_admin_client(async |client| -> Result<(), CliError> {
@@ -100,10 +113,18 @@ impl Import<'_> {
         self,
         quotas: &mut BTreeMap<Quota, NewUsage>,
         line: u64,
-        json: &[u8],
+        object: UsageLine,
         policies: &PolicySet,
     ) -> Result<(), String> {
-        let UsageLine { key, quota, used } = parse_line(json)?;
+        let UsageLine {
+            policy,
+            key,
+            quota,
+            used,
+        } = object;
+        if let Some(other) = policy.filter(|policy| policy != self.policy) {
+            return Err(format!("`policy` is `{other}`, not `{}`", self.policy));
+        }
         if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
             return Err(format!("`key` must have 1 to {MAX_KEY_BYTES} bytes"));
         }

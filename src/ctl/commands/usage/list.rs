@@ -24,7 +24,7 @@ use crate::retry::retry;
 const MAX_TABLE_KEYS: usize = 100;
 
 const CSV_HEADER: &str =
-    "policy,key,tier,type,window_ms,limit,used,remaining,share,reset_after_ms,resets_at_ms";
+    "policy,key,tier,type,window_ms,limit,used,remaining,share,reset_after_ms,resets_at_ms,quota";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct ListArgs {
@@ -260,6 +260,7 @@ fn record(row: Row<'_>) -> Vec<String> {
         of_limit(|it| it.used as f64 / it.limit as f64)(row),
         of_limit(|it| it.reset_after_ms)(row),
         of_limit(|it| or_blank(it.resets_at_ms))(row),
+        of_limit(describe::quota)(row),
     ]
 }
 

@@ -31,7 +31,7 @@ Examples:
   ratelimitctl usage llm team-3 --set 1=0 --set 2=1200000
   ratelimitctl usage llm --above 80% --type calendar_quota
   ratelimitctl usage llm -o csv > usage.csv
-  ratelimitctl usage llm --import usage.jsonl
+  ratelimitctl usage llm --import usage.csv
 
 Showing a key's usage takes no permits. Unlike `inspect`, it needs only a client certificate. With \
 an admin certificate, the output also includes the key's overrides. For a blocked key, the command \
@@ -51,11 +51,17 @@ the quarantine of that limit, and the key is available again once none of its li
 quarantined.
 
 --import sets the calendar quotas of many keys, and requires an admin certificate too. Each line of \
-the file names a key, the period of its quota, and what it has used in its current period:
+the file names a key, the period of its quota, and what it has used in its current period. The file is \
+either CSV with a header, whose other columns are ignored:
+  key,quota,used
+  acme,calendar-month,4200
+
+Or it has one JSON object on each line:
   {\"key\":\"acme\",\"quota\":\"calendar-month\",\"used\":4200}
 
-The command imports nothing if a line is invalid, or if its key has no such quota. It replaces \
-what the quotas have counted so far, so it is safe to run again with newer numbers.";
+The command imports nothing if a line is invalid, or if its key has no such quota. A key in a CSV \
+file is invalid if it looks as if a spreadsheet had changed it, unless you pass --literal. The \
+import replaces what the quotas have counted so far, so it is safe to run again with newer numbers.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
@@ -74,7 +80,7 @@ pub(crate) struct UsageArgs {
     /// as in 1=40 for the first limit.
     #[arg(long, value_name = "LIMIT=USED", conflicts_with = "limit")]
     set: Vec<Assignment>,
-    /// Set the usage of many keys from this file of JSON Lines, or from stdin for `-`
+    /// Set the usage of many keys from this file of CSV or JSON Lines, or from stdin for `-`
     #[arg(long, value_name = "FILE")]
     #[arg(conflicts_with_all = ["key", "key_hash", "limit", "set", "above", "kind"])]
     import: Option<PathBuf>,

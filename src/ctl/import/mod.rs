@@ -1,5 +1,12 @@
-//! What the imports of overrides and of usage share. Each validates a whole file of JSON Lines, and
-//! only then sends a request for each line.
+//! What the imports of overrides and of usage share. Each validates a whole file of CSV or JSON
+//! Lines, and only then sends a request for each line.
+
+pub(crate) mod fields;
+mod format;
+mod key_column;
+mod table;
+#[cfg(test)]
+mod tests;
 
 use std::io::{self, BufRead};
 use std::path::Path;
@@ -12,6 +19,8 @@ use ratelimit_core::policy::PolicySet;
 use ratelimit_core::routing::KeyHasher;
 use serde::de::DeserializeOwned;
 
+use self::format::Format;
+pub(crate) use self::table::Columns;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{escape, number, plural};
@@ -32,65 +41,97 @@ pub(crate) const MAX_REPORTED_LINES: usize = 20;
 /// that the cluster is unavailable.
 const MAX_FAILURES: usize = 100;
 
+/// How an import reads its file.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Source<'a> {
+    pub(crate) path: &'a Path,
+    pub(crate) columns: Columns,
+    /// Accepts the keys of a table even if they look as if a spreadsheet had changed them.
+    pub(crate) is_literal: bool,
+    /// Says what the file should look like.
+    pub(crate) hint: &'a str,
+}
+
+impl Source<'_> {
+    /// Passes each line that is not empty to `add`, with its number.
+    pub(crate) fn read<T: DeserializeOwned>(
+        self,
+        mut reader: LineReader<impl BufRead>,
+        mut add: impl FnMut(u64, T) -> Result<(), String>,
+    ) -> Result<InvalidLines, CliError> {
+        let progress = Progress::start(|lines| format!("read {}", plural(lines, "line")));
+        let mut invalid = InvalidLines::default();
+        let mut format: Option<Format> = None;
+        let mut number = 0;
+        while let Some(line) = reader.next().map_err(|error| self.read_error(error))? {
+            number += 1;
+            progress.add(1);
+            if number > MAX_LINES {
+                let message = format!("it has more than {MAX_LINES} lines; import it in parts");
+                return Err(self.read_error(io::Error::other(message)));
+            }
+            let Line::Text(line) = line else {
+                let reason = format!("longer than {MAX_LINE_BYTES} bytes");
+                if format.is_none() {
+                    return Err(self.other_format(number, &reason));
+                }
+                invalid.add(number, &reason);
+                continue;
+            };
+            if line.trim_ascii().is_empty() {
+                continue;
+            }
+
+            let is_first = format.is_none();
+            if is_first {
+                format = Format::detect(line, self.columns, self.is_literal)
+                    .map_err(|reason| self.other_format(number, &reason))?;
+            }
+            let result = match &mut format {
+                None => continue,
+                Some(Format::Csv(_)) if is_first => continue,
+                Some(format) => format.parse(number, line),
+            };
+            let added = result.and_then(|value| value.map_or(Ok(()), |value| add(number, value)));
+            if let Err(reason) = added {
+                invalid.add(number, &reason);
+            }
+        }
+        if let Some(Format::Csv(table)) = format {
+            table.finish().map_err(|reason| refusal(&reason))?;
+        }
+        Ok(invalid)
+    }
+
+    fn other_format(self, number: u64, reason: &str) -> CliError {
+        refusal(&format!("line {number}: {}", escape(reason))).hint(self.hint)
+    }
+
+    fn read_error(self, error: io::Error) -> CliError {
+        let context = format!("cannot read {}", self.path.display());
+        CliError::usage(anyhow::Error::new(error).context(context))
+    }
+}
+
+fn refusal(reason: &str) -> CliError {
+    CliError::message(Exit::Negative, format!("{reason}; nothing was imported"))
+}
+
 /// The lines of a file that cannot be imported.
 #[derive(Debug, Default)]
 pub(crate) struct InvalidLines {
     pub(crate) count: u64,
     /// The messages for the first of them.
     pub(crate) errors: Vec<String>,
-    /// If no line is a JSON object, the file has another format, such as CSV.
-    has_json_object: bool,
 }
 
 impl InvalidLines {
-    /// Passes each line that is not blank to `add`, with its number.
-    pub(crate) fn find(
-        mut reader: LineReader<impl BufRead>,
-        mut add: impl FnMut(u64, &[u8]) -> Result<(), String>,
-    ) -> io::Result<Self> {
-        let progress = Progress::start(|lines| format!("read {}", plural(lines, "line")));
-        let mut invalid = Self::default();
-        let mut number = 0;
-        while let Some(line) = reader.next()? {
-            number += 1;
-            progress.add(1);
-            if number > MAX_LINES {
-                let message = format!("it has more than {MAX_LINES} lines; import it in parts");
-                return Err(io::Error::other(message));
-            }
-            let Line::Text(json) = line else {
-                invalid.add(number, &format!("longer than {MAX_LINE_BYTES} bytes"));
-                continue;
-            };
-            let line = json.trim_ascii();
-            if line.is_empty() {
-                continue;
-            }
-
-            invalid.has_json_object |= line.starts_with(b"{") && line.ends_with(b"}");
-            if let Err(reason) = add(number, json) {
-                invalid.add(number, &reason);
-            }
-        }
-        Ok(invalid)
-    }
-
     pub(crate) fn add(&mut self, number: u64, reason: &str) {
         self.count += 1;
         if self.errors.len() < MAX_REPORTED_LINES {
             self.errors
                 .push(format!("line {number}: {}", escape(reason)));
         }
-    }
-
-    /// Fails with the `hint` if the file is not in the JSON Lines format at all.
-    pub(crate) fn refuse_other_format(&self, path: &Path, hint: &str) -> Result<(), CliError> {
-        if self.count == 0 || self.has_json_object {
-            return Ok(());
-        }
-        let path = path.display();
-        let message = format!("{path} is not in the JSON Lines format; nothing was imported");
-        Err(CliError::message(Exit::Negative, message).hint(hint))
     }
 
     /// Prints the first invalid lines. Fails with the `advice`, unless they may be skipped.
@@ -102,9 +143,8 @@ impl InvalidLines {
             return Ok(());
         }
         let lines = plural(self.count, "invalid line");
-        let message = format!("the file has {lines}; nothing was imported");
         let hint = format!("{advice}, or pass --skip-invalid");
-        Err(CliError::message(Exit::Negative, message).hint(hint))
+        Err(refusal(&format!("the file has {lines}")).hint(hint))
     }
 }
 
@@ -121,17 +161,6 @@ pub(crate) async fn active_policies(
     let policies = PolicyFile::parse_stored("the active policies", &active.text)
         .map_err(CliError::internal)?;
     Ok((policies.value, hasher))
-}
-
-pub(crate) fn read_error(path: &Path, error: io::Error) -> CliError {
-    let context = format!("cannot read {}", path.display());
-    CliError::usage(anyhow::Error::new(error).context(context))
-}
-
-/// Parses one line. The error is a message for the user.
-pub(crate) fn parse_line<T: DeserializeOwned>(json: &[u8]) -> Result<T, String> {
-    serde_json::from_slice(json)
-        .map_err(|error| error.to_string().replace(" at line 1 column", " at column"))
 }
 
 /// Runs the request of each line, many at once, and passes their results to `finish`. Each request
