@@ -6,6 +6,7 @@ use ratelimit_core::policy::descriptors::{
     DescriptorRule, EntryMatch, Hits, RuleAction, ValueMatch,
 };
 use ratelimit_core::policy::{FileOverride, FileOverrideKeys, Limits, Policy, PolicySet, TimeZone};
+use ratelimit_core::types::quote_for_toml;
 use toml_writer::{ToTomlKey, ToTomlValue, TomlStringBuilder};
 
 use super::pattern::KeyPattern;
@@ -26,10 +27,11 @@ pub fn file_override_table(policy: &str) -> String {
 /// The line in that table for an `entry` that has matched `key`.
 pub fn file_override_line(key: &str, entry: &FileOverride) -> String {
     let keys = match &entry.keys {
-        FileOverrideKeys::Key => quote(KeyPattern::Exact(key.to_owned())),
-        FileOverrideKeys::Range(range) => quote(range),
-        FileOverrideKeys::Prefix(prefix) => quote(KeyPattern::Prefix(prefix.clone())),
+        FileOverrideKeys::Key => KeyPattern::Exact(key.to_owned()).to_string(),
+        FileOverrideKeys::Range(range) => range.clone(),
+        FileOverrideKeys::Prefix(prefix) => KeyPattern::Prefix(prefix.clone()).to_string(),
     };
+    let keys = quote_for_toml(&keys);
     format!("{keys} = {}", limits_value(&entry.limits))
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::address::{AddressRange, Ipv6Prefix, ends_with_range, is_range_syntax, parse_address};
 use super::{FileOverrideKeys, Limits};
-use crate::types::{BY_HASH, KeyHash, escape_key};
+use crate::types::{BY_HASH, KeyHash, escape_key, quote_for_toml};
 
 const HASH_ADVICE: &str = "looks like the hash of a key; pass it as `key_hash` over HTTP, with \
     `--key-hash`, as a `KeyHash` in Rust, Python and TypeScript, or with `ByHash()` in Go";
@@ -104,7 +104,8 @@ pub fn require_single_key(
         _ if is_secret => "looks like several keys, or a misspelt address; name one key".to_owned(),
         (Meaning::Pattern(pattern), Some(limits)) => {
             let limits = limits.to_string();
-            format!("{SEVERAL}; add `{pattern:?} = {limits:?}` to `{table}` in limits.toml")
+            let pattern = quote_for_toml(&pattern);
+            format!("{SEVERAL}; add `{pattern} = {limits:?}` to `{table}` in limits.toml")
         }
         (Meaning::InvalidPattern, Some(_)) => format!(
             "{SEVERAL}; add a range such as \"192.0.2.0/24\" or a prefix such as \"trial-*\" to \
