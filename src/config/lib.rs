@@ -29,7 +29,8 @@ pub use node::{
 };
 pub use policies::implies as limit_implies;
 pub use policies::{
-    MAX_POLICY_TEXT_BYTES, PolicyFile, file_override_line, file_override_table, render_policies,
+    MAX_POLICY_TEXT_BYTES, PolicyFile, check_file_overrides, file_override_line,
+    file_override_table, render_policies,
 };
 pub use ratelimit_core::types::{BearerToken, HeaderStyle, InvalidToken, KeyFrom, TokenRole};
 pub use units::{UnitError, format_bytes, format_duration, parse_bytes, parse_duration};

@@ -62,6 +62,11 @@ impl ParsedPolicies {
             .any(|policy| policy.tolerance.is_some())
     }
 
+    pub(super) fn has_literal(&self) -> bool {
+        let mut policies = self.set.policies.values();
+        policies.any(|policy| !policy.literal_overrides.is_empty())
+    }
+
     pub(super) fn from_set(set: &PolicySet) -> Result<Self, ConfigError> {
         Self::parse("the policies", &render_policies(set))
     }

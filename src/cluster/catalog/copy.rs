@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
+use ratelimit_config::check_file_overrides;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::spawn_blocking;
@@ -171,13 +172,18 @@ fn first_catalog(
                 cluster_version,
             )
         }
-        None => Catalog::new(
-            PolicySetVersion::FIRST,
-            file?,
-            author,
-            replicas,
-            cluster_version,
-        ),
+        None => {
+            let file = file?;
+            check_file_overrides(&PolicySet::default(), &file.set, false)
+                .map_err(|error| StartError::Policies(error.into()))?;
+            Catalog::new(
+                PolicySetVersion::FIRST,
+                file,
+                author,
+                replicas,
+                cluster_version,
+            )
+        }
     };
     engine
         .store()

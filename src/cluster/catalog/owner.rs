@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_config::PolicyFile;
+use ratelimit_config::{PolicyFile, check_file_overrides};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::spawn_blocking;
 use ratelimit_core::types::ClusterVersion;
@@ -257,11 +257,26 @@ pub(super) fn evaluate(
         let reason = format!("nothing was applied: {NO_POLICIES_MESSAGE}");
         return Err(WireError::CommandRefused { reason });
     }
-    if policies.has_tolerance() && current.cluster_version() < ClusterVersion::V2 {
-        let reason = "nothing was applied: the previous release cannot read `tolerance`; finish \
-                      the upgrade with `ratelimitctl cluster finalize` first"
-            .to_owned();
-        return Err(WireError::CommandRefused { reason });
+    for (setting, is_used, version) in [
+        ("tolerance", policies.has_tolerance(), ClusterVersion::V2),
+        ("literal", policies.has_literal(), ClusterVersion::V3),
+    ] {
+        if is_used && current.cluster_version() < version {
+            let reason = format!(
+                "nothing was applied: the previous release cannot read `{setting}`; finish the \
+                 upgrade with `ratelimitctl cluster finalize` first"
+            );
+            return Err(WireError::CommandRefused { reason });
+        }
+    }
+    let is_rollback = current.head().versions().any(|it| it.hash == policies.hash);
+    if !is_rollback {
+        // The refusal of a file is logged.
+        let may_quote = change.author.file().is_none();
+        check_file_overrides(active_set, &policies.set, may_quote).map_err(|error| {
+            let reason = format!("nothing was applied: {error}");
+            WireError::CommandRefused { reason }
+        })?;
     }
 
     let next = current.with_policies(policies, change.author.clone());
@@ -290,4 +305,39 @@ pub(super) async fn parse(text: &str, is_new: bool) -> Result<ParsedPolicies, Wi
         .map_err(|error| WireError::Malformed {
             reason: error.to_string(),
         })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn apply(current: &Catalog, line: &str) -> Result<Catalog, WireError> {
+        let change = PolicyChange {
+            text: format!("policy.a.limit = '1/s'\n{line}"),
+            author: Author::admin("admin"),
+            expected: None,
+            applied_after: None,
+        };
+        let policies = ParsedPolicies::parse("f", &change.text).unwrap();
+        evaluate(current, &change, policies).map(|(next, _)| next)
+    }
+
+    #[test]
+    fn an_old_entry_that_matches_nobody_survives_edits_and_rollbacks() {
+        let old_entry = "policy.a.override.'*@spam.example' = 'blocked'";
+        let text = format!("policy.a.limit = '1/s'\n{old_entry}");
+        let policies = ParsedPolicies::parse("f", &text).unwrap();
+        let version = PolicySetVersion::FIRST;
+        let stored = Catalog::new(version, policies, Author::Restore, 1, ClusterVersion::V2);
+        apply(&stored, &format!("{old_entry}\npolicy.b.limit = '1/s'")).unwrap();
+
+        let without = apply(&stored, "").unwrap();
+        apply(&without, old_entry).unwrap();
+        apply(&without, &format!("{old_entry}\npolicy.b.limit = '1/s'")).unwrap_err();
+
+        let literal = old_entry.replace("'blocked'", "{ limits = 'blocked', literal = true }");
+        let error = apply(&without, &literal).unwrap_err().to_string();
+        assert!(error.contains("cluster finalize"), "{error}");
+        apply(&without.with_cluster_version(ClusterVersion::V3), &literal).unwrap();
+    }
 }

@@ -16,6 +16,7 @@ mod tolerance;
 
 use std::path::{Path, PathBuf};
 
+pub use file_overrides::check_file_overrides;
 pub(super) use parse::{Purpose, TOP_LEVEL_KEYS, parse};
 use ratelimit_core::policy::PolicySet;
 pub use redundancy::implies;
@@ -41,6 +42,15 @@ impl PolicyFile {
         Self {
             path: path.into(),
             purpose: Purpose::Cluster,
+        }
+    }
+
+    /// Refers to the first policy file of a cluster. Its file overrides are all new, so one that
+    /// would not match the keys that it evidently means is an error, and not a warning.
+    pub fn of_new_cluster(path: impl Into<PathBuf>) -> Self {
+        Self {
+            path: path.into(),
+            purpose: Purpose::NewCluster,
         }
     }
 

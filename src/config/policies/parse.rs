@@ -62,6 +62,7 @@ pub(super) const POLICY_KEYS: &[&str] = &[
     "tier",
     "override",
 ];
+const LITERAL_KEYS: &[&str] = &["limits", "literal"];
 pub(super) const DOMAIN_KEYS: &[&str] = &["domain", "headers", "rule"];
 pub(super) const RULE_KEYS: &[&str] = &[
     "match",
@@ -79,6 +80,8 @@ pub(super) const ENTRY_KEYS: &[&str] = &["key", "value", "exact"];
 /// What a text is read for, which decides how much is demanded of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
+    /// The first file of a cluster. Unlike in an edit, all of its file overrides are known to be new.
+    NewCluster,
     /// A new file, which any cluster must be able to take.
     Cluster,
     /// A new file of a single node, which does not have to fit into a message.
@@ -110,7 +113,7 @@ pub(crate) fn parse(
             Some("add one, such as `policy.api.limit = \"100/min\"`"),
         ));
     }
-    if purpose == Purpose::Cluster {
+    if matches!(purpose, Purpose::NewCluster | Purpose::Cluster) {
         set.warnings.extend(check_length(source, &set.value));
     }
     Validated::new(set.value, set.warnings)
@@ -272,7 +275,10 @@ impl<'a> PolicyParser<'a> {
             }
             policy.tiers.insert(name, limits.enforced);
         }
-        for (target, limits) in file_overrides {
+        for (target, (limits, is_literal)) in file_overrides {
+            if is_literal {
+                policy.literal_overrides.insert(target.name());
+            }
             match target {
                 FileOverrideTarget::Key(key) => policy.exact.insert(key, limits),
                 FileOverrideTarget::Range(range) => policy.ranges.insert(range, limits),
@@ -368,7 +374,11 @@ impl<'a> PolicyParser<'a> {
         tiers
     }
 
-    fn file_overrides(&self, table: &TomlTable<'a>) -> BTreeMap<FileOverrideTarget, Limits> {
+    /// Returns the limits of each entry, and whether it is literal.
+    fn file_overrides(
+        &self,
+        table: &TomlTable<'a>,
+    ) -> BTreeMap<FileOverrideTarget, (Limits, bool)> {
         let mut file_overrides = BTreeMap::new();
         for (key, mut field) in table.entries() {
             let text = field.key;
@@ -380,6 +390,12 @@ impl<'a> PolicyParser<'a> {
             field.key = "override";
             let target =
                 FileOverrideTarget::read(text, self.ipv6_prefix, &key.span(), self.reporter);
+            let Some((field, is_literal)) = self.unwrap_literal(table, field) else {
+                continue;
+            };
+            if let Some(target) = &target {
+                self.check_meaning(target, is_literal, &key.span());
+            }
             let mistake_hint = match field.value {
                 DeValue::Integer(_) | DeValue::Boolean(_) if TOP_LEVEL_KEYS.contains(&text) => {
                     Some(format!("`{text}` belongs at the top level"))
@@ -392,7 +408,9 @@ impl<'a> PolicyParser<'a> {
                 field.wrong_type(expected, Some(&hint));
             } else if let Some(limits) = self.enforced_limits(&field)
                 && let Some(target) = target
-                && file_overrides.insert(target, limits).is_some()
+                && file_overrides
+                    .insert(target, (limits, is_literal))
+                    .is_some()
             {
                 let message = "an earlier file override is for the same addresses";
                 let hint = "remove one of the two";
@@ -400,6 +418,47 @@ impl<'a> PolicyParser<'a> {
             }
         }
         file_overrides
+    }
+
+    /// Takes the limits out of `{ limits = …, literal = true }`. Any other value is returned as it is.
+    fn unwrap_literal(
+        &self,
+        parent: &TomlTable<'a>,
+        field: TomlField<'a>,
+    ) -> Option<(TomlField<'a>, bool)> {
+        if field.value.get("literal").is_none() {
+            return Some((field, false));
+        }
+        let table = field.table(parent)?;
+        table.deny_unknown_keys(LITERAL_KEYS, &[]);
+        // Otherwise a text that the previous release cannot read would leave no mark on its policy.
+        if let Some(literal) = table.get("literal")
+            && literal.boolean() == Some(false)
+        {
+            let hint = "for an ordinary entry, write only its limits";
+            self.reporter
+                .error(&literal.span, "`literal` can only be true", Some(hint));
+        }
+        Some((table.require("limits", "\"blocked\"")?, true))
+    }
+
+    /// Reports a file override that would match other keys than it says.
+    ///
+    /// A file alone does not show whether an edit has added the entry. So this is usually a warning,
+    /// and [`check_file_overrides`](super::check_file_overrides) refuses the edit.
+    fn check_meaning(&self, target: &FileOverrideTarget, is_literal: bool, span: &Span) {
+        match (target.mistake(self.ipv6_prefix), is_literal) {
+            (Some((message, hint)), false) if self.purpose == Purpose::NewCluster => {
+                self.reporter.error(span, message, Some(&hint));
+            }
+            (Some((message, hint)), false) => self.reporter.warn(span, message, Some(&hint)),
+            (None, true) if !matches!(target, FileOverrideTarget::Key(_)) => {
+                let message = "`literal` does not turn a range or a prefix into one key";
+                let hint = "remove it; for a key that ends with an asterisk, write `\\*`";
+                self.reporter.error(span, message, Some(hint));
+            }
+            _ => {}
+        }
     }
 
     /// Reports a policy's setting that was written under its `tier` or `override` header, and returns

@@ -72,6 +72,7 @@ fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Resu
         exact,
         ranges,
         prefixes,
+        literal_overrides,
         tiers,
         tier_shadow_limits: _,
         timezone,
@@ -126,16 +127,24 @@ fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Resu
     if policy.overrides().next().is_some() {
         writeln!(f, "\n[policy.{name}.override]")?;
     }
+    let line = |name: String, limits: &Limits| {
+        let value = limits_value(limits);
+        if literal_overrides.contains(&name) {
+            format!("{} = {{ limits = {value}, literal = true }}", quote(name))
+        } else {
+            format!("{} = {value}", quote(name))
+        }
+    };
     for (key, limits) in exact {
         let pattern = KeyPattern::Exact(key.clone());
-        writeln!(f, "{} = {}", quote(pattern), limits_value(limits))?;
+        writeln!(f, "{}", line(pattern.to_string(), limits))?;
     }
     for (range, limits) in ranges {
         writeln!(f, "{} = {}", quote(range), limits_value(limits))?;
     }
     for (prefix, limits) in prefixes {
         let pattern = KeyPattern::Prefix(prefix.clone());
-        writeln!(f, "{} = {}", quote(pattern), limits_value(limits))?;
+        writeln!(f, "{}", line(pattern.to_string(), limits))?;
     }
     Ok(())
 }

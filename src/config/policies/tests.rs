@@ -304,7 +304,7 @@ fn reports_invalid_names_and_overrides() {
         "5:16: error: `override` must be a limit or an array of limits, not an integer | `max_policies` belongs at the top level",
     ]);
     assert_diagnostics(&overrides("\"ip:10.*.7\" = \"2/s\"\n\"ip:10.*\" = \"2/s\"\n'5\\*' = \"2/s\""), &[
-        "4:1: warning: a `*` inside a pattern matches only a literal `*` | only a final `*` is a wildcard",
+        "4:1: warning: a `*` inside a pattern matches only a literal `*` | only a final `*` is a wildcard; if your checks send...",
     ]);
     assert_diagnostics(&overrides(&format!("{} = \"1/s\"", "k".repeat(257))), &[
         "4:1: error: invalid file override: the pattern is 257 bytes long; the maximum is 256",
@@ -414,6 +414,61 @@ fn overrides_of_addresses_are_canonical() {
         parse_text(&render_policies(&parsed.value)).unwrap().value,
         parsed.value
     );
+}
+
+#[test]
+fn an_override_that_matches_nobody_is_refused_if_an_edit_adds_or_changes_it() {
+    let hash = format!("hash:{}-{}", "a".repeat(32), "b".repeat(8));
+    for name in [
+        "*@spam.example",
+        "bot-*@spam.example",
+        "10.*.*.*",
+        "/api/**",
+        "203.0.113.1-203.0.113.20",
+        "192.0.2.1,192.0.2.2",
+        "198.51.100.7:443",
+        "ip:10.0.0.0/8",
+        "scraper ",
+        "trial-* ",
+        " trial-*",
+        &hash,
+    ] {
+        let text = |value| format!("policy.a.limit = '1/s'\npolicy.a.override.'{name}' = {value}");
+        let set = |value| parse_text(&text(value)).unwrap().value;
+        let plain = set("'blocked'");
+        let literal = set("{ limits = 'blocked', literal = true }");
+        let empty = PolicySet::default();
+        for (old, new, is_accepted) in [
+            (&empty, &plain, false),
+            (&set("'9/s'"), &plain, false),
+            (&literal, &plain, false),
+            (&plain, &plain, true),
+            (&plain, &literal, true),
+            (&empty, &literal, true),
+        ] {
+            let result = check_file_overrides(old, new, false);
+            assert_eq!(result.is_ok(), is_accepted, "{name}: {result:?}");
+            assert!(!result.err().unwrap_or_default().contains(name), "{name}");
+        }
+
+        let as_first = |text: String| parse(&SourceFile::new("f", &text), Purpose::NewCluster);
+        assert!(as_first(text("'blocked'")).is_err(), "{name}");
+        let rendered = as_first(render_policies(&literal)).unwrap();
+        assert_eq!((rendered.value, rendered.warnings), (literal, Vec::new()));
+    }
+}
+
+#[test]
+#[rustfmt::skip]
+fn reports_mistakes_in_a_literal_override() {
+    for (line, expected) in [
+        ("'a*' = { limits = '2/s', literal = true }", "4:1: error: `literal` does not turn..."),
+        ("'10.0.0.0/8' = { limits = '2/s', literal = true }", "4:1: error: `literal` does not turn..."),
+        ("'*a' = { limits = '2/s', literal = false }", "4:36: error: `literal` can only be true..."),
+        ("'*a' = { literal = true }", "4:...add `limits = \"blocked\"`"),
+    ] {
+        assert_diagnostics(&format!("[policy.a]\nlimit = '1/s'\n[policy.a.override]\n{line}"), &[expected]);
+    }
 }
 
 #[test]
@@ -664,11 +719,13 @@ prop_compose! {
             .collect();
         let tiers = tier_lists.into_iter().map(|(name, (enforced, _))| (name, enforced)).collect();
         let has_no_overrides = exact.is_empty() && ranges.is_empty() && prefixes.is_empty();
+        let literal_keys = exact.keys().filter(|_| shadow).cloned();
+        let literal_overrides = literal_keys.map(|key| pattern::KeyPattern::Exact(key).to_string()).collect();
         let secret_keys = store_keys.then_some(has_no_overrides);
         Policy {
             limits, shadow_limits, on_failure, durability, shadow, exact, ranges, prefixes, tiers,
             tier_shadow_limits, timezone, block_for, max_pause, max_ttl, max_keys, store_keys,
-            secret_keys, tolerance: None,
+            secret_keys, tolerance: None, literal_overrides,
         }
     }
 }

@@ -29,6 +29,8 @@ enum Meaning {
     Address(IpAddr),
     /// The key that has this hash.
     Hash,
+    /// The same text without the white space around it.
+    Trimmed,
 }
 
 /// What a text was evidently meant as, if not as the key that has this very text.
@@ -42,10 +44,11 @@ pub enum OtherKeys {
     Unclear,
 }
 
-/// Returns `None` for an ordinary key, and for a hash. It quotes nothing of a key that `is_secret`.
+/// Returns `None` for an ordinary key, also with white space around it, and for a hash. It quotes
+/// nothing of a key that `is_secret`.
 pub fn other_keys(key: &str, is_secret: bool, ipv6_prefix: Ipv6Prefix) -> Option<OtherKeys> {
     Some(match meaning(key, ipv6_prefix)? {
-        Meaning::Hash => return None,
+        Meaning::Hash | Meaning::Trimmed => return None,
         _ if is_secret => OtherKeys::Unclear,
         Meaning::Pattern(text) => OtherKeys::Pattern(match text.strip_suffix('*') {
             Some(prefix) => FileOverrideKeys::Prefix(prefix.to_owned()),
@@ -56,8 +59,8 @@ pub fn other_keys(key: &str, is_secret: bool, ipv6_prefix: Ipv6Prefix) -> Option
     })
 }
 
-/// Whether `key` is evidently meant as other keys than itself: it is a range, a prefix, a hash, or
-/// an address in a spelling that checks do not use.
+/// Whether `key` is evidently meant as other keys than itself: it is a range, a pattern, a hash,
+/// an address in a spelling that checks do not use, or a key with white space around it.
 pub fn looks_like_other_keys(key: &str, ipv6_prefix: Ipv6Prefix) -> bool {
     meaning(key, ipv6_prefix).is_some()
 }
@@ -101,6 +104,7 @@ pub fn require_single_key(
     };
     let advice = match (meaning, limits) {
         (Meaning::Hash, _) => HASH_ADVICE.to_owned(),
+        (Meaning::Trimmed, _) => "starts or ends with white space; remove that".to_owned(),
         _ if is_secret => "looks like several keys, or a misspelt address; name one key".to_owned(),
         (Meaning::Pattern(pattern), Some(limits)) => {
             let limits = limits.to_string();
@@ -158,11 +162,13 @@ fn meaning(key: &str, ipv6_prefix: Ipv6Prefix) -> Option<Meaning> {
         return Some(Meaning::Pattern(text.to_owned()));
     }
 
-    let has_wildcard = text.starts_with('*') || text.ends_with('*');
     let is_range = is_range_syntax(text) || ends_with_range(text, ipv6_prefix);
     let is_address = |part: &str| AddressRange::of_key(part.trim()).is_some();
     let is_span_or_list = text.split(['-', ',']).all(is_address);
-    (has_wildcard || is_range || is_span_or_list).then_some(Meaning::InvalidPattern)
+    if text.contains('*') || is_range || is_span_or_list {
+        return Some(Meaning::InvalidPattern);
+    }
+    (text != key).then_some(Meaning::Trimmed)
 }
 
 #[cfg(test)]
@@ -176,7 +182,7 @@ mod tests {
         for (key, expected) in [
             ("user-7", None),
             ("a/b", None),
-            ("a*b", None),
+            ("a b", None),
             ("42::7", None),
             ("CAFE::1", None),
             ("192.0.2.1", None),
@@ -191,6 +197,9 @@ mod tests {
             ("::/0", pattern("::/0")),
             ("trial-*", pattern("trial-*")),
             ("*", Some(Meaning::AllKeys)),
+            ("scraper ", Some(Meaning::Trimmed)),
+            ("\u{a0}scraper", Some(Meaning::Trimmed)),
+            ("bot-*@example.com", Some(Meaning::InvalidPattern)),
             ("10.*.*.*", Some(Meaning::InvalidPattern)),
             ("*@example.com", Some(Meaning::InvalidPattern)),
             ("10.0.0.0/255.0.0.0", Some(Meaning::InvalidPattern)),

@@ -69,6 +69,7 @@ pub(crate) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
         exact: _,
         ranges: _,
         prefixes: _,
+        literal_overrides: _,
         tiers,
         tier_shadow_limits,
         timezone,

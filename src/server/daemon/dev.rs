@@ -67,7 +67,7 @@ impl ExampleCheck {
                 cost: DEMO_PERMITS,
             });
         };
-        let set = PolicyFile::new(file).load()?.value;
+        let set = PolicyFile::of_new_cluster(file).load()?.value;
         let first = set.policies.keys().next().map_or("api", String::as_str);
         Ok(Self {
             policy: first.to_owned(),
@@ -145,7 +145,7 @@ impl Supervisor<'_> {
         let policies = request.policies.as_deref();
         // The file may have been edited. A node that cannot start would end this command.
         if policies.is_none()
-            && let Err(error) = PolicyFile::new(self.cluster.policies()).load()
+            && let Err(error) = PolicyFile::of_new_cluster(self.cluster.policies()).load()
         {
             return Ok(ResetResponse::Invalid(error.to_string()));
         }

@@ -8,7 +8,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use ratelimit_config::PolicyFile;
+use ratelimit_config::{PolicyFile, check_file_overrides};
+use ratelimit_core::policy::PolicySet;
 use serde::Deserialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -53,7 +54,9 @@ impl ResetRequest {
             "`suite` and `id` may each have at most {MAX_ID_BYTES} bytes"
         );
         if let Some(text) = &request.policies {
-            PolicyFile::parse("the tests' policy file", text)?;
+            let policies = PolicyFile::parse("the tests' policy file", text)?.value;
+            check_file_overrides(&PolicySet::default(), &policies, true)
+                .map_err(anyhow::Error::msg)?;
         }
         Ok(request)
     }

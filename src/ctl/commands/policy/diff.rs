@@ -210,7 +210,7 @@ fn describe_policy(policy: &Policy) -> Vec<String> {
 }
 
 /// The name and value of each setting of a policy, other than its limits.
-fn settings(policy: &Policy) -> [(&'static str, String); 11] {
+fn settings(policy: &Policy) -> [(&'static str, String); 12] {
     // Without `..`, so that a new field does not compile until it is handled here.
     // `diff_policy` compares the limits, the tiers and the file overrides.
     let Policy {
@@ -222,6 +222,7 @@ fn settings(policy: &Policy) -> [(&'static str, String); 11] {
         exact: _,
         ranges: _,
         prefixes: _,
+        literal_overrides,
         tiers: _,
         tier_shadow_limits: _,
         timezone,
@@ -252,6 +253,7 @@ fn settings(policy: &Policy) -> [(&'static str, String); 11] {
         ("max_keys", or_none(*max_keys)),
         ("secret_keys", secret_keys),
         ("store_keys", store_keys.to_string()),
+        ("literal overrides", literal_overrides.len().to_string()),
     ]
 }
 
