@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ratelimit_core::protocol::admin::{
-    ActivitySample, FailingCaller, NodeActivity, PolicyActivity, RecentChecks,
+    ActivitySample, DomainActivity, FailingCaller, NodeActivity, PolicyActivity, RecentChecks,
 };
 use ratelimit_core::types::MonoTime;
 
@@ -50,6 +50,7 @@ impl ActivityHistory {
             refused: samples.iter().map(|it| it.refused).sum(),
             unreadable: samples.iter().map(|it| it.unreadable).sum(),
             failing_callers: FailingCaller::merge(failing_callers),
+            envoy_domains: DomainActivity::merge(samples.iter().flat_map(|it| &it.envoy_domains)),
         }
     }
 

@@ -11,9 +11,9 @@ pub use ratelimit_core::policy::address::{InvalidIpv6Prefix, Ipv6Prefix};
 pub use ratelimit_core::policy::{Durability, OnFailure};
 pub use ratelimit_core::protocol::admin::{
     ActivePolicies, ActivitySample, BucketInspection, CertKind, CertStatus, CheckCounts,
-    ClockHealth, CredentialStatus, DenialKind, DeniedKey, DiskSpace, DurabilityCounts,
-    FailingCaller, FailureCounts, FailureReason, HandOff, HandOffStep, HotKey, HotKeys,
-    InitOutcome, KeyInspection, KeyOwner, LatencyBucket, LimitInspection, MinuteDenials,
+    ClockHealth, CredentialStatus, DenialKind, DeniedKey, DiskSpace, DomainActivity,
+    DurabilityCounts, FailingCaller, FailureCounts, FailureReason, HandOff, HandOffStep, HotKey,
+    HotKeys, InitOutcome, KeyInspection, KeyOwner, LatencyBucket, LimitInspection, MinuteDenials,
     NodeActivity, NodeCommand, NodeDenials, NodeLoad, NodeState, NodeStatus, OwnerRun,
     PolicyActivity, PolicyFileState, PolicySummary, PolicyTag, PolicyVersion, RecentChecks,
     ReservationInspection, RingNode, RingStatus, SettingDigest, SlotOwner, StorageHealth,

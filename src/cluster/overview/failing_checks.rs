@@ -6,7 +6,7 @@ use ratelimit_client::admin::{
     CheckCounts, FailingCaller, FailureReason, PolicyActivity, RecentChecks,
 };
 use ratelimit_core::manual::manual_page;
-use ratelimit_core::protocol::admin::UNKNOWN_POLICIES_LABEL;
+use ratelimit_core::protocol::admin::{DomainActivity, UNKNOWN_POLICIES_LABEL};
 
 use super::advice::{Finding, NextStep};
 use super::format::{escape, number};
@@ -140,6 +140,32 @@ const fn cause(reason: FailureReason) -> &'static str {
     }
 }
 
+/// A notice about the Envoy domains in which nothing matches. It is no fault, because the rules of a
+/// domain may be for rare requests only.
+pub(super) fn unmatched_domains_notice(
+    cluster: &ClusterSnapshot<'_>,
+    visibility: Visibility<'_>,
+) -> Option<String> {
+    let reported = cluster
+        .statuses()
+        .flat_map(|it| &it.recent_checks.envoy_domains);
+    let mut domains = DomainActivity::merge(reported);
+    domains.retain(|it| {
+        it.matched == 0 && it.unmatched >= MIN_COUNT && (visibility.policy)(&it.domain)
+    });
+    let describe =
+        |it: &DomainActivity| format!("{} for {}", number(it.unmatched), quote(&it.domain));
+    (!domains.is_empty()).then(|| {
+        format!(
+            "No Envoy request of a domain has matched a rule, so all have passed without a limit \
+             ({} in the last {SPAN_S} s).\n\
+             If some should match, search the nodes' logs for `no rule matches`, and compare the \
+             entries there with the `match` of your rules.",
+            abbreviate(domains.iter().map(describe))
+        )
+    })
+}
+
 /// Notices about refused credentials and unreadable requests. They are not faults of the cluster,
 /// because anybody who can reach a port can cause them.
 pub(super) fn stranger_notices(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
@@ -215,6 +241,27 @@ mod tests {
         refused.failures.record(FailureReason::NotPermitted, 60);
         let summary = Health::new(&ClusterSnapshot::new(&replies)).summary;
         assert!(summary.contains("token does not permit them"), "{summary}");
+    }
+
+    #[test]
+    fn an_envoy_domain_is_reported_until_a_request_matches_on_any_node() {
+        let domain = |matched, unmatched| DomainActivity {
+            domain: "edge".into(),
+            matched,
+            unmatched,
+        };
+        for (other, is_reported) in [
+            (domain(0, 4), false),
+            (domain(0, 5), true),
+            (domain(1, 50), false),
+        ] {
+            let mut replies = replicated(3);
+            status_mut(&mut replies[0]).recent_checks.envoy_domains = vec![domain(0, 5)];
+            status_mut(&mut replies[1]).recent_checks.envoy_domains = vec![other];
+            let warnings = Health::new(&ClusterSnapshot::new(&replies)).warnings;
+            assert_eq!(warnings.concat().contains("10 for `edge`"), is_reported);
+            assert_eq!(warnings.len(), usize::from(is_reported), "{warnings:?}");
+        }
     }
 
     #[test]

@@ -14,8 +14,8 @@ use std::time::Duration;
 use crossbeam::utils::CachePadded;
 use ratelimit_core::policy::MAX_POLICY_NAME_BYTES;
 use ratelimit_core::protocol::admin::{
-    ActivitySample, CheckCounts, FailingCaller, FailureCounts, FailureReason, LatencyBucket,
-    PolicyActivity, UNKNOWN_POLICIES_LABEL,
+    ActivitySample, CheckCounts, DomainActivity, FailingCaller, FailureCounts, FailureReason,
+    LatencyBucket, PolicyActivity, UNKNOWN_POLICIES_LABEL,
 };
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyRef, ResponseBody, WireDecision, WireSource,
@@ -260,6 +260,21 @@ impl ActivityRecorder {
         }
     }
 
+    /// Records a request for an Envoy `domain` of the policy file.
+    pub(crate) fn record_envoy_request(&self, domain: String, has_matched: bool) {
+        let stripe = THREAD_STRIPE.with(|&index| &self.stripes[index]);
+        let mut recent = stripe.recent.lock();
+        let counts = recent
+            .envoy_domains
+            .entry(domain)
+            .or_insert_with_key(|domain| DomainActivity {
+                domain: domain.clone(),
+                ..DomainActivity::default()
+            });
+        counts.matched += u64::from(has_matched);
+        counts.unmatched += u64::from(!has_matched);
+    }
+
     pub(crate) fn record_unreadable(&self) {
         self.unreadable.fetch_add(1, Ordering::Relaxed);
     }
@@ -301,6 +316,7 @@ impl ActivityRecorder {
             sample.latencies.push(LatencyBucket { up_to_us, requests });
         }
         sample.failing_callers = mem::take(&mut collected.failing_callers);
+        sample.envoy_domains = mem::take(&mut collected.envoy_domains);
         sample.unreadable = self.unreadable.swap(0, Ordering::Relaxed);
         sample.refused = refusals() - collected.sampled_refusals;
         collected.sampled_refusals += sample.refused;
@@ -320,6 +336,8 @@ struct Collected {
     latencies: BTreeMap<u64, u64>,
     /// Since the last sample.
     failing_callers: Vec<FailingCaller>,
+    /// Since the last sample.
+    envoy_domains: Vec<DomainActivity>,
     sampled_refusals: u64,
     /// By policy, the engine's count of grants from memory at the last sample.
     sampled_from_memory: BTreeMap<String, u64>,
@@ -341,6 +359,11 @@ impl Collected {
                 .iter()
                 .chain(recent.failing_callers.entries());
             self.failing_callers = FailingCaller::merge(failing);
+            let domains = self
+                .envoy_domains
+                .iter()
+                .chain(recent.envoy_domains.values());
+            self.envoy_domains = DomainActivity::merge(domains);
             for (name, tally) in recent.by_policy {
                 let name = String::from_utf8_lossy(&name);
                 // An overloaded node rejects a request without validating it.
@@ -391,6 +414,7 @@ struct RecentActivity {
     by_policy: BTreeMap<PolicyName, Tally>,
     unknown: Tally,
     failing_callers: FailingCallers,
+    envoy_domains: BTreeMap<String, DomainActivity>,
     /// The number of requests for each of [`LATENCY_BOUNDS_US`].
     latencies: [u64; LATENCY_BUCKETS],
 }
@@ -401,6 +425,7 @@ impl Default for RecentActivity {
             by_policy: BTreeMap::new(),
             unknown: Tally::default(),
             failing_callers: FailingCallers::default(),
+            envoy_domains: BTreeMap::new(),
             latencies: [0; LATENCY_BUCKETS],
         }
     }

@@ -37,8 +37,8 @@ pub use self::status::{
     ClockHealth, DiskSpace, DurabilityCounts, NodeStatus, PolicyFileState, StorageHealth,
 };
 pub use self::traffic::{
-    ActivitySample, CheckCounts, DeniedKey, HotKey, HotKeys, LatencyBucket, NodeActivity,
-    PolicyActivity, RecentChecks,
+    ActivitySample, CheckCounts, DeniedKey, DomainActivity, HotKey, HotKeys, LatencyBucket,
+    NodeActivity, PolicyActivity, RecentChecks,
 };
 use super::backup::{BackupHeader, BackupPage, BackupPageRequest};
 use super::client::PolicyKey;

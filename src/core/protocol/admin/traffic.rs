@@ -42,8 +42,46 @@ pub struct ActivitySample {
     pub unreadable: u64,
     /// The callers whose checks have failed by their own fault, with the most checks first.
     pub failing_callers: Vec<FailingCaller>,
+    /// The Envoy domains with rules that have had requests, with the most unmatched ones first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub envoy_domains: Vec<DomainActivity>,
 }
 extensible!(ActivitySample);
+
+/// The requests for one Envoy domain during one period.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct DomainActivity {
+    /// The first 64 characters of the domain.
+    pub domain: String,
+    /// The requests in which a descriptor has matched a rule, or had a limit of its own.
+    pub matched: u64,
+    /// The others, which have passed without a limit.
+    pub unmatched: u64,
+}
+extensible!(DomainActivity);
+
+impl DomainActivity {
+    /// The most entries in a list.
+    pub const MAX: usize = 16;
+
+    /// Returns one entry per domain, in the order of [`ActivitySample::envoy_domains`].
+    pub fn merge<'a>(entries: impl IntoIterator<Item = &'a Self>) -> Vec<Self> {
+        let mut sums = BTreeMap::<&str, Self>::new();
+        for entry in entries {
+            sums.entry(&entry.domain)
+                .and_modify(|sum| {
+                    sum.matched = sum.matched.saturating_add(entry.matched);
+                    sum.unmatched = sum.unmatched.saturating_add(entry.unmatched);
+                })
+                .or_insert_with(|| entry.clone());
+        }
+        let mut sums: Vec<_> = sums.into_values().collect();
+        sums.sort_by_key(|it| Reverse(it.unmatched));
+        sums.truncate(Self::MAX);
+        sums
+    }
+}
 
 /// What a node's callers have got in about the last [`Self::SPAN`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +95,9 @@ pub struct RecentChecks {
     pub unreadable: u64,
     /// See [`ActivitySample::failing_callers`].
     pub failing_callers: Vec<FailingCaller>,
+    /// See [`ActivitySample::envoy_domains`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub envoy_domains: Vec<DomainActivity>,
 }
 extensible!(RecentChecks);
 

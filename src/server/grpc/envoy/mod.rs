@@ -35,7 +35,7 @@ use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::policy::RawLimit;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::{
-    DescriptorRule, DomainRules, EntryMatch, Hits, RuleAction, ValueMatch, join_values,
+    DescriptorRule, DomainRules, EntryMatch, Hits, MAX_ENTRIES, RuleAction, ValueMatch, join_values,
 };
 use ratelimit_core::protocol::admin::FailureReason;
 use ratelimit_core::protocol::client::{
@@ -159,8 +159,14 @@ impl EnvoyService {
             Ok(actions) => actions,
             Err(status) => return Ok(self.refuse(count, &status)),
         };
-        for action in &actions {
-            self.record_action(action, &request.domain);
+        // A domain without rules is the way to allow all of its requests on purpose.
+        if !domain.rules().is_empty() {
+            let has_matched = actions.iter().any(|it| *it != DescriptorAction::Unmatched);
+            let activity = self.dispatcher.recorder().activity();
+            activity.record_envoy_request(loggable_domain(&request.domain), has_matched);
+        }
+        for (action, descriptor) in actions.iter().zip(&request.descriptors) {
+            self.record_action(action, descriptor, &request.domain);
             if let DescriptorAction::Consume(check)
             | DescriptorAction::Report(check)
             | DescriptorAction::Refund(check) = action
@@ -433,7 +439,12 @@ impl EnvoyService {
         is_shadow
     }
 
-    fn record_action(&self, action: &DescriptorAction, domain: &str) {
+    fn record_action(
+        &self,
+        action: &DescriptorAction,
+        descriptor: &RateLimitDescriptor,
+        domain: &str,
+    ) {
         match action {
             DescriptorAction::Unmatched => {
                 self.counters
@@ -441,8 +452,12 @@ impl EnvoyService {
                     .fetch_add(1, Ordering::Relaxed);
                 if let Some(suppressed) = self.throttle(&self.unmatched_log) {
                     let domain = loggable_domain(domain);
+                    // The values may be credentials.
+                    let names = descriptor.entries.iter().take(MAX_ENTRIES);
+                    let names: Vec<_> = names.map(|entry| loggable_domain(&entry.key)).collect();
                     tracing::info!(
                         domain,
+                        entries = ?names,
                         suppressed,
                         "no rule matches an Envoy descriptor; allowing it"
                     );
