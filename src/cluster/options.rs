@@ -28,6 +28,8 @@ pub struct ClusterOptions<'a> {
     pub max_forwarded_checks: usize,
     /// Apply changes of the policy file. Otherwise it is only the seed of a new cluster.
     pub follow_policies: bool,
+    /// The node is for development or tests, so nobody will miss the counts of a removed policy.
+    pub is_throwaway: bool,
     /// What a joining node tells its seeds, before it has an engine.
     pub supported_version: ClusterVersion,
 }

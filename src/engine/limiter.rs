@@ -439,13 +439,18 @@ impl Limiter {
 
     /// Replaces the policies. Counts belong to policy names, so they carry over.
     ///
-    /// If a policy or a tier is removed, this blocks while it searches for their overrides.
+    /// If a policy or a tier is removed, this blocks while it searches for their overrides and usage.
     ///
     /// # Errors
     /// If the new policies cannot be activated, if overrides or blocks that you have set would stop
-    /// applying, or if `ipv6_prefix` changes. The old policies then stay active.
+    /// applying, if a removed policy has usage under a limit of a day or more, or if `ipv6_prefix`
+    /// changes. Also if a new or changed file override would not match the keys that it evidently
+    /// means, unless it is [literal](ratelimit_core::policy::Policy::literal_overrides). The old
+    /// policies then stay active.
     pub fn set_policies(&self, policies: &PolicySet) -> Result<(), EngineError> {
         let mut active = self.policies.lock();
+        ratelimit_config::check_file_overrides(&active, policies, false)
+            .map_err(|error| EngineError::Policies(error.into()))?;
         let mut search = OrphanSearch::new(&active, policies);
         let mut next = search.first_request();
         while let Some(request) = next {
@@ -454,14 +459,15 @@ impl Limiter {
                 page.body
             });
             next = search.on_page(request, page).map_err(|error| {
-                let message = format!("cannot list the overrides: {error}; see `force_policies`");
+                let message =
+                    format!("cannot list overrides and usage: {error}; see `force_policies`");
                 EngineError::Policies(message.into())
             })?;
         }
         search.finish().map_err(|orphans| {
             let message = format!(
-                "{orphans}; move them with `set_override`, delete them with `delete_override`, or \
-                 call `force_policies`"
+                "{orphans}; move any overrides with `set_override` or delete them with \
+                 `delete_override`, or call `force_policies`"
             );
             EngineError::Policies(message.into())
         })?;

@@ -1,13 +1,15 @@
-//! A change of the policies is refused if an admin's overrides or blocks would stop applying.
+//! A change of the policies is refused if it cannot do what it says, or if overrides, blocks or long
+//! usage would stop applying.
 
 use std::fs;
 use std::process::Command;
 
 use distributed_rate_limiter::policy::KeyOverride;
-use distributed_rate_limiter::{Client, Limiter, LimiterOptions};
+use distributed_rate_limiter::{Client, Limiter, LimiterOptions, testing};
 use ratelimit_config::PolicyFile;
+use serde_json::json;
 
-use crate::support::{Cluster, bin_dir, eventually, http, until_available};
+use crate::support::{Cluster, DevCluster, bin_dir, eventually, http, until_available};
 
 const PRO: &str = "policy.api = { limit = '10/hour', tier = { pro = '30/hour' } }\n";
 const BUSINESS: &str = "policy.api = { limit = '10/hour', tier = { business = '30/hour' } }\n";
@@ -254,6 +256,128 @@ async fn an_embedded_limiter_refuses_such_a_change_too() {
     let error = limiter.set_policies(&parse(BUSINESS)).unwrap_err();
     assert!(format!("{error:?}").contains("1 override"), "{error:?}");
     assert_eq!(limiter.peek("api", "customer").await.unwrap().limit, 30);
+    let misspelt = "policy.api = { limit = '1/s', override.'192.0.2.1:443' = 'blocked' }";
+    let error = limiter.set_policies(&parse(misspelt)).unwrap_err();
+    assert!(format!("{error:?}").contains("cannot do what"), "{error:?}");
     limiter.force_policies(&parse(BUSINESS)).unwrap();
     assert_eq!(limiter.peek("api", "customer").await.unwrap().limit, 10);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_block_that_matches_nobody_is_refused_by_files_and_commands_unless_it_is_literal() {
+    let file = |value| format!("{OTHER}policy.other.override.'scraper ' = {value}\n");
+    let mut cluster = Cluster::start(1, OTHER).await;
+    for options in [&[][..], &["--force"]] {
+        refused(apply(&cluster, &file("'blocked'"), options), "white space");
+    }
+    let (code, printed) = cluster.ctl(0, &["block", "other", "scraper "]);
+    assert!(
+        code != Some(0) && printed.contains("white space"),
+        "{printed}"
+    );
+
+    let followed = cluster.followed_policies(0);
+    cluster.kill(0);
+    fs::write(&followed, file("'blocked'")).unwrap();
+    cluster.restart(0);
+    let is_refused = || cluster.ctl(0, &["status"]).1.contains("was refused");
+    eventually("the edit is refused", is_refused);
+    let (code, printed) = cluster.ctl(0, &["config", "validate", followed.to_str().unwrap()]);
+    assert!(code != Some(0) && printed.contains(":2:"), "{printed}");
+
+    fs::write(&followed, file("{ limits = 'blocked', literal = true }")).unwrap();
+    let is_blocked = || cluster.ctl(0, &["check", "other", "scraper ", "--peek"]).0 == Some(1);
+    eventually("the file is applied", is_blocked);
+}
+
+#[test]
+fn a_new_node_refuses_such_a_block() {
+    let file = format!("{OTHER}policy.other.override.'*@spam.example' = 'blocked'\n");
+    let policies = PolicyFile::parse("limits.toml", &file).unwrap().value;
+    let error = testing::Server::start_with(&policies, |_| {}).unwrap_err();
+    assert!(
+        format!("{error:?}").contains("only a final `*`"),
+        "{error:?}"
+    );
+}
+
+const QUOTA: &str = "policy.api.limit = '10/calendar-year'\n";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_policy_is_renamed_only_while_no_key_has_usage_under_a_long_limit() {
+    let renamed = QUOTA.replace("api", "plan");
+    let cluster = Cluster::start(2, &[QUOTA, OTHER].concat()).await;
+    let client = cluster.client_as_admin().await;
+    // Enough keys that each node is likely to own one.
+    for key in ["a", "b", "c", "d"] {
+        assert!(
+            until_available(async || client.check("other", key).await)
+                .await
+                .allowed
+        );
+        assert!(
+            until_available(async || client.check("api", key).await)
+                .await
+                .allowed
+        );
+        refused(apply(&cluster, &renamed, &[]), "shed their usage");
+        until_available(async || client.reset("api", key).await).await;
+    }
+    succeeded(apply(&cluster, &renamed, &[]));
+
+    assert!(
+        until_available(async || client.check("plan", "a").await)
+            .await
+            .allowed
+    );
+    refused(apply(&cluster, QUOTA, &[]), "--force");
+    succeeded(apply(&cluster, QUOTA, &["--force"]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_node_for_development_lets_any_policy_be_removed() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let file = dir.path().join("limits.toml");
+    fs::write(&file, QUOTA).unwrap();
+    let dev = DevCluster::start("127.0.0.1:0", &["--policies", file.to_str().unwrap()]);
+    let other = dir.path().join("other.toml");
+    fs::write(&other, OTHER).unwrap();
+    let output = dev.shell(&format!(
+        "ratelimitctl check api a && ratelimitctl block api b && \
+         ratelimitctl policy apply --yes {}",
+        other.display()
+    ));
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_envoy_rule_keeps_its_policy_and_a_misspelt_one_is_reported() {
+    let file = |policy| {
+        format!(
+            "{OTHER}{PRO}[[envoy]]\ndomain = 'edge'\n[[envoy.rule]]\n\
+             match = [{{ key = 'remote-address' }}]\npolicy = '{policy}'\n\
+             [[envoy]]\ndomain = 'open'\n"
+        )
+    };
+    let settings = "[http]\nlisten = '127.0.0.1:0'\n";
+    let cluster = Cluster::start_with(1, 1, &file("other"), settings).await;
+    for domain in ["open", "edge"] {
+        let entries = [json!({"key": "remote_address", "value": "192.0.2.1"})];
+        let body = json!({"domain": domain, "descriptors": [{"entries": entries}]}).to_string();
+        for _ in 0..10 {
+            let headers = ["Content-Type: application/json"];
+            let reply = http::send(cluster.http(0), "POST /json", &headers, &body);
+            assert_eq!(reply.status, 200, "{reply:?}");
+        }
+    }
+
+    succeeded(cluster.ctl(0, &["block", "other", "192.0.2.1"]));
+    let advice = refused(apply(&cluster, &file("api"), &[]), "instead of `other`");
+    let export = "ratelimitctl override export";
+    follow(&cluster, &advice, export, &[("NEW", "api")]);
+    succeeded(apply(&cluster, &file("api"), &["--force"]));
+    assert_eq!(cluster.ctl(0, &["check", "api", "192.0.2.1"]).0, Some(1));
+
+    let is_reported = || cluster.ctl(0, &["status"]).1.contains("(10 for `edge` in");
+    eventually("the domain is reported", is_reported);
 }

@@ -1,4 +1,5 @@
-//! Refuses a change of the policies that would orphan an admin's overrides, and says what to do.
+//! Refuses a change of the policies that would orphan an admin's overrides, or usage under a limit
+//! of a day or more, and says what to do.
 //!
 //! The node that receives the change searches all slots, with the requests of `override list`. An
 //! override that is set between the search and the change is not seen.
@@ -9,6 +10,8 @@ use std::time::Duration;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::client::RequestBody;
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::listing::ListFilter;
+use ratelimit_core::types::{ClusterVersion, Slot};
 use ratelimit_engine::{Engine, OrphanCause, OrphanSearch};
 use tokio::runtime::Handle;
 
@@ -20,20 +23,32 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(8);
 const FORCE_ADVICE: &str = "To force the change, run `ratelimitctl policy apply FILE --force`. \
     `policy rollback` takes --force too, and `PUT /v1/policies` takes `force=true`";
 
+const USAGE_ADVICE: &str = "Usage belongs to the name of the policy and the text of the key. To \
+    keep it, leave those as they are, and edit the policy's limits instead.";
+
 #[derive(Debug)]
 pub(super) struct OrphanGuard {
+    engine: Arc<Engine>,
     router: Arc<RequestRouter>,
+    /// The node is for development or tests.
+    is_throwaway: bool,
 }
 
 impl OrphanGuard {
-    pub(super) fn new(engine: &Arc<Engine>, forwarder: &Arc<Forwarder>) -> Self {
+    pub(super) fn new(
+        engine: &Arc<Engine>,
+        forwarder: &Arc<Forwarder>,
+        is_throwaway: bool,
+    ) -> Self {
         let router = RequestRouter::new(Arc::<Engine>::clone(engine), Arc::clone(forwarder));
         Self {
+            engine: Arc::clone(engine),
             router: Arc::new(router),
+            is_throwaway,
         }
     }
 
-    /// Fails with a message for the admin, unless `new` is known to orphan no override of `old`.
+    /// Fails with a message for the admin, unless `new` is known to orphan nothing of `old`.
     ///
     /// The requests run on `runtime`, which must outlive the connections that they open.
     pub(super) async fn check(
@@ -43,15 +58,21 @@ impl OrphanGuard {
         runtime: &Handle,
     ) -> Result<(), String> {
         let mut search = OrphanSearch::new(old, new);
+        if self.is_throwaway {
+            search.ignore_removals();
+        }
         if let Err(error) = self.read_pages(&mut search, runtime).await {
             return Err(format!(
-                "nothing was applied, because the change could leave overrides or blocks without \
-                 effect, and they cannot be listed now: {error}.\n{FORCE_ADVICE}"
+                "nothing was applied, because the change could leave overrides, blocks or usage \
+                 without effect, and they cannot be listed now: {error}.\n{FORCE_ADVICE}"
             ));
         }
         search.finish().map_err(|orphans| {
-            let advice = advice(orphans.first_cause());
-            format!("nothing was applied: {orphans}.\n{advice}\n{FORCE_ADVICE}")
+            let mut lines = vec![format!("nothing was applied: {orphans}.")];
+            lines.extend(orphans.cause_with_overrides().map(advice));
+            lines.extend(orphans.has_usage().then(|| USAGE_ADVICE.to_owned()));
+            lines.push(FORCE_ADVICE.to_owned());
+            lines.join("\n")
         })
     }
 
@@ -62,6 +83,12 @@ impl OrphanGuard {
     ) -> Result<(), WireError> {
         let mut next = search.first_request();
         while let Some(request) = next {
+            if matches!(request.filter, ListFilter::LongUsage { .. }) && !self.can_search_usage() {
+                let reason = "the previous release cannot search for usage; finish the upgrade \
+                              with `ratelimitctl cluster finalize` first"
+                    .to_owned();
+                return Err(WireError::CommandRefused { reason });
+            }
             let body = RequestBody::List(request.clone());
             let retry = &self.router.retry;
             let page = retry.start_command(&body, request.slot(), PAGE_TIMEOUT, Hop::Client);
@@ -69,6 +96,12 @@ impl OrphanGuard {
             next = search.on_page(request, page.map_err(|_| WireError::Unavailable)?)?;
         }
         Ok(())
+    }
+
+    /// A node that serves every slot asks no other.
+    fn can_search_usage(&self) -> bool {
+        self.engine.versions().active() >= ClusterVersion::V3
+            || Slot::all().all(|slot| self.engine.serves(slot))
     }
 }
 
@@ -104,7 +137,13 @@ fn advice(cause: &OrphanCause) -> String {
         OrphanCause::EnvoyKey(policy) => format!(
             "To copy them, save them with `ratelimitctl override export --policy {policy} \
              overrides.jsonl`, edit the keys in that file, run `ratelimitctl override import \
-             overrides.jsonl`, and then force the change.\n{}",
+             overrides.jsonl`, and then force the change. Edit those in the policy file too.\n{}",
+            delete(policy)
+        ),
+        OrphanCause::EnvoyPolicy(policy) => format!(
+            "To copy them to the policy NEW, first apply a file that has both policies, then run \
+             {}, and then force the change. Copy those in the policy file too.\n{}",
+            rewrite(policy, "policy", policy),
             delete(policy)
         ),
         OrphanCause::Ipv6Prefix { .. } => "To move them, force the change, find them with \

@@ -107,7 +107,7 @@ impl CatalogService {
             engine: Arc::clone(engine),
             forwarder: Arc::clone(forwarder),
             owner: CatalogOwner::new(engine, &copy, &peers),
-            orphans: OrphanGuard::new(engine, forwarder),
+            orphans: OrphanGuard::new(engine, forwarder, options.is_throwaway),
             peers,
             staleness_lock: Mutex::new(()),
             copy,
@@ -189,7 +189,13 @@ impl CatalogService {
                 expected: Some(Vec::from_iter(base_tag)),
                 ..change.clone()
             });
-            let (catalog, outcome) = self.adopt(self.ask_owner(&request).await?).await?;
+            let response = match self.ask_owner(&request).await {
+                Err(RequestError::Failed(WireError::CommandRefused { reason })) => {
+                    return Ok(Submitted::Refused(reason));
+                }
+                response => response?,
+            };
+            let (catalog, outcome) = self.adopt(response).await?;
             if outcome != Outcome::Conflict || !change.may_replace(catalog.policy_tag()) {
                 return Ok(Submitted::Answered(catalog, outcome));
             }
@@ -581,7 +587,7 @@ impl CatalogService {
 enum Submitted {
     /// The owner has answered with this catalog.
     Answered(Arc<Catalog>, Outcome),
-    /// It was not sent, because it may orphan overrides. This is the message for the admin.
+    /// It may orphan overrides or usage, or the owner has refused it. This is the message for the admin.
     Refused(String),
 }
 

@@ -11,7 +11,9 @@ use serde::Serialize;
 use super::advice::{Finding, NextStep, NodeRef, Recovery};
 use super::contradiction::Contradictions;
 use super::credentials::{credential_warnings, expired_node_certificates};
-use super::failing_checks::{Visibility, failing_checks, stranger_notices};
+use super::failing_checks::{
+    Visibility, failing_checks, stranger_notices, unmatched_domains_notice,
+};
 use super::fitness::{full_disk, mention_unfitness, unfitness_notice, untrusted_clock};
 use super::format::{DisplayNodeId, escape, plural, sentence};
 use super::policy_files::stale_policy_files;
@@ -202,6 +204,7 @@ impl Health {
             warnings.push(format!("… and {omitted} more."));
         }
         warnings.extend(stranger_notices(cluster));
+        warnings.extend(unmatched_domains_notice(cluster, visibility));
         warnings.extend(unfitness_notice(cluster));
         // An upgrade is no fault, so it changes neither the state nor any exit code.
         warnings.extend(upgrade_notice(cluster));
@@ -723,7 +726,7 @@ fn node_warnings(cluster: &ClusterSnapshot<'_>, node: &NodeSummary<'_>) -> Vec<F
     if matches!(status.policy_file, PolicyFileState::Invalid(_)) {
         let next_step = NextStep::CorrectPolicyFile { node: node.into() };
         let cause = if status.is_policy_file_refused() {
-            format!("the policy file of {name} was refused, because overrides could stop applying")
+            format!("the policy file of {name} was refused")
         } else {
             format!("the policy file of {name} is invalid")
         };

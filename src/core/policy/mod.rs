@@ -18,7 +18,7 @@ mod precondition;
 mod single_key;
 mod tolerance;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use address::{AddressRange, Ipv6Prefix, longest_range, longest_range_entry};
@@ -130,6 +130,9 @@ pub struct Policy {
     pub ranges: BTreeMap<AddressRange, Limits>,
     /// File overrides by key prefix.
     pub prefixes: BTreeMap<String, Limits>,
+    /// The file overrides that have `literal = true`, by their names in the file. An edit may add
+    /// them although they look like other keys than they match.
+    pub literal_overrides: BTreeSet<String>,
     /// Named sets of limits, which a [`KeyOverride`] can refer to.
     pub tiers: BTreeMap<String, Limits>,
     /// Like [`Self::shadow_limits`], for the keys in the tier of each name.
@@ -174,6 +177,7 @@ impl Policy {
             exact: BTreeMap::new(),
             ranges: BTreeMap::new(),
             prefixes: BTreeMap::new(),
+            literal_overrides: BTreeSet::new(),
             tiers: BTreeMap::new(),
             tier_shadow_limits: BTreeMap::new(),
             timezone: TimeZone::UTC,

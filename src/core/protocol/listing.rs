@@ -51,6 +51,12 @@ pub enum ListFilter {
     DenialBlocks {
         policy: String,
     },
+    /// Whether any key has usage under a limit of a day or more. If so, the last page has one
+    /// [`ListEntry::Usage`], whose fields are empty. This needs no `store_keys`. Nodes send it to
+    /// each other only from cluster version 3 on.
+    LongUsage {
+        policy: String,
+    },
 }
 
 impl ListFilter {
@@ -60,7 +66,7 @@ impl ListFilter {
         let policy = match self {
             Self::Overrides(filter) => filter.policy.as_deref().unwrap_or_default(),
             Self::Usage(filter) => &filter.policy,
-            Self::DenialBlocks { policy } => policy,
+            Self::DenialBlocks { policy } | Self::LongUsage { policy } => policy,
         };
         if policy.len() > MAX_POLICY_NAME_BYTES {
             return invalid(format!(
@@ -161,7 +167,7 @@ pub enum ListEntry {
 }
 
 /// The wire form of a [`UsageEntry`](crate::api::UsageEntry).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct WireUsageEntry {
     pub key: String,

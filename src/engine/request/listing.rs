@@ -22,6 +22,7 @@ use crate::error::lost_overrides_hint;
 use crate::policy::registry::{ActivePolicy, PolicyRegistry, PolicySnapshot};
 use crate::policy::resolver::Resolver;
 use crate::request::key_access::{KeyAccess, NotExecuted};
+use crate::request::long_usage;
 use crate::response::CommitBarrier;
 use crate::state::state_store::StateStore;
 use crate::table::{IdRange, IndexQuery, KeyCopy, Property, RowStore as _, SlotReader};
@@ -93,6 +94,7 @@ impl<'a> Listing<'a> {
                 let named = vec![Property::Text, Property::Address, Property::Hash];
                 (Some(&filter.policy), named)
             }
+            ListFilter::LongUsage { policy } => (Some(policy), Vec::new()),
         };
         let query = IndexQuery {
             properties,
@@ -112,6 +114,11 @@ impl<'a> Listing<'a> {
     /// Returns the page, and the commits that must be durable before it is sent. Blocks.
     pub(crate) fn page(&self) -> Result<(ResponseBody, Vec<CommitBarrier>), NotExecuted> {
         self.validate()?;
+        if let ListFilter::LongUsage { policy } = &self.request.filter {
+            let policy = self.policies.named(policy)?;
+            let page = long_usage::page(self.states, self.keys, policy, self.request)?;
+            return Ok((page, Vec::new()));
+        }
         let later_slots = self.request.later_slots();
 
         let mut page = PartialPage::default();
@@ -285,6 +292,7 @@ impl<'a> Listing<'a> {
                     page.push(ListEntry::Usage(entry));
                 }
             }
+            ListFilter::LongUsage { .. } => {}
         }
         Ok(())
     }

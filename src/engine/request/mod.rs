@@ -8,6 +8,7 @@
 //! - [`wait`] queues the checks that wait for their turn.
 //! - [`recorder`] counts each decision in the statistics.
 //! - [`listing`] builds one page of overrides or usage.
+//! - [`long_usage`] finds out whether a policy has usage that would take a day or more to expire.
 //! - [`secret_keys`] replaces the stored text of keys that have become secret.
 //! - [`status`] describes a key or a policy to an admin.
 
@@ -16,6 +17,7 @@ pub(crate) mod command;
 pub(crate) mod explanation;
 pub(crate) mod key_access;
 pub(crate) mod listing;
+pub(crate) mod long_usage;
 pub(crate) mod recorder;
 pub(crate) mod secret_keys;
 pub(crate) mod shadow;

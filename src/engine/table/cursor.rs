@@ -25,6 +25,13 @@ pub(super) struct TableCursor {
 }
 
 impl TableCursor {
+    pub(super) const fn at_stripe(stripe_index: usize) -> Self {
+        Self {
+            stripe_index,
+            next_hash: 0,
+        }
+    }
+
     pub(super) fn is_at_start(self) -> bool {
         self == Self::default()
     }

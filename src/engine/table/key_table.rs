@@ -97,7 +97,7 @@ impl Table {
     }
 
     /// Returns `None` while the wall clock cannot be trusted.
-    pub(super) fn wall_time(&self) -> Option<WallTime> {
+    pub(crate) fn wall_time(&self) -> Option<WallTime> {
         self.facts.wall_clock.get()?.read()
     }
 

@@ -16,6 +16,7 @@
 //! | [`cursor`] | walking through the table in short steps |
 //! | [`sweep`], [`evictor`] | dropping expired states, and evicting live ones to the store |
 //! | [`key_budget`], [`census`] | bounding and counting each policy's keys |
+//! | [`key_search`] | finding a key that is in no index |
 //! | [`persistence`] | copying states to and from the store and other nodes |
 //! | [`codec`] | binary formats |
 //!
@@ -40,6 +41,7 @@ mod cursor;
 mod evictor;
 pub(crate) mod key;
 mod key_budget;
+mod key_search;
 mod key_table;
 pub mod persistence;
 mod quarantines;
@@ -63,6 +65,7 @@ pub(crate) use commit::TakenCommit;
 pub(crate) use evictor::TableCapacity;
 pub(crate) use key::LockedKey;
 pub(crate) use key_budget::KeyBudget;
+pub(crate) use key_search::KeySearch;
 pub use key_table::Table;
 pub(crate) use persistence::apply::{GroupOutcome, ReplicaApplier};
 pub(crate) use persistence::checkpoint::CheckpointCursor;

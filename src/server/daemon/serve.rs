@@ -216,6 +216,7 @@ fn start_node(
     let reporter = listener.runtime.spawn(report_phases(phases));
     let started = listener.run_step(move || {
         let mut options = options(&config)?;
+        options.is_throwaway = internal.is_supervised;
         options.supervisor = internal.supervisor;
         options.inherited_tokens = inherited_tokens;
         options.start_phase = phase;

@@ -360,7 +360,9 @@ const fn param_description(param: Param) -> &'static str {
         Param::DeletedLayer => "The layer whose override to delete.",
         Param::InSync => "Also require all of the node's replicas to be in sync.",
         Param::Canonical => "Remove comments and standardize the text, for comparing versions.",
-        Param::Force => "Apply the file even if overrides stop applying, or ipv6_prefix changes.",
+        Param::Force => {
+            "Apply the file even if overrides stop applying, or keys get a fresh budget."
+        }
         Param::UsagePolicy => "The policy whose keys to list. It must have store_keys.",
         Param::MinShare => "List only keys that have used at least this fraction of a limit.",
         Param::Type => {

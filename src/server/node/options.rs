@@ -90,6 +90,8 @@ pub struct NodeOptions {
     pub(crate) start_phase: watch::Sender<StartPhase>,
     /// Lets a test imitate another release.
     pub(crate) supported_version: ClusterVersion,
+    /// Whether this node is for development or tests, like those of `ratelimitd dev`.
+    pub(crate) is_throwaway: bool,
     /// Where to relay requests for a reset, if `ratelimitd dev --for-tests` has started this node.
     pub(crate) supervisor: Option<SocketAddr>,
 }
@@ -123,6 +125,7 @@ impl NodeOptions {
             inherited_tokens: None,
             start_phase: watch::Sender::new(StartPhase::Starting),
             supported_version: ClusterVersion::NEWEST,
+            is_throwaway: false,
             supervisor: None,
         }
     }
@@ -170,6 +173,7 @@ impl NodeOptions {
             udp: self.udp,
             max_forwarded_checks: self.server_limits().max_deferred_per_owner(),
             follow_policies: self.follow_policies,
+            is_throwaway: self.is_throwaway,
             supported_version: self.supported_version,
         }
     }

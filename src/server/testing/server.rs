@@ -82,6 +82,7 @@ impl Server {
         let mut options = NodeOptions::new(issue(Role::Node)?);
         options.workers = 1;
         options.follow_policies = true;
+        options.is_throwaway = true;
         configure(&mut options);
         let node = Node::start(&options, policies)?;
         let client = issue(Role::Client)?;

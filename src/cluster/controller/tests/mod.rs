@@ -29,6 +29,7 @@ pub(super) fn cluster_options(credentials: &Credentials) -> ClusterOptions<'_> {
         udp: UdpOptions::default(),
         max_forwarded_checks: 1,
         follow_policies: false,
+        is_throwaway: false,
         supported_version: ClusterVersion::NEWEST,
     }
 }

@@ -101,7 +101,8 @@ enum PolicyCommand {
     ///
     /// The cluster refuses a file with which an admin's overrides or blocks would stop applying, such
     /// as one that renames a tier in use. The error says how to move or delete them. It also refuses
-    /// a new `ipv6_prefix`, which gives every IPv6 client a fresh budget.
+    /// a file that gives keys a fresh budget: one with a new `ipv6_prefix`, or without a policy whose
+    /// keys have usage under a limit of a day or more.
     Apply(ApplyArgs),
     /// Apply an earlier version again, as a new version
     Rollback {
@@ -131,7 +132,7 @@ struct Consent {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// Make the change even if overrides or blocks stop applying, if `ipv6_prefix` changes, or if
+    /// Make the change even if overrides or blocks stop applying, if keys get a fresh budget, or if
     /// the policies have changed since `policy show` printed the file
     #[arg(long)]
     force: bool,
@@ -222,7 +223,7 @@ async fn compare(
 }
 
 /// Parses policies that come from the cluster.
-fn parse(policies: &ActivePolicies) -> Result<PolicySet, CliError> {
+pub(super) fn parse(policies: &ActivePolicies) -> Result<PolicySet, CliError> {
     let name = format!("version {}", policies.version);
     let parsed = PolicyFile::parse_stored(&name, &policies.text).map_err(|error| {
         CliError::internal(error).hint("the node may run a newer version than ratelimitctl")
