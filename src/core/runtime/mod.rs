@@ -7,15 +7,15 @@
 mod clock;
 pub mod containment;
 mod fail_point;
+mod low_priority;
 pub mod simulation;
 mod thread;
 
 pub use self::clock::lease_clock;
 pub use self::containment::fail_point;
 pub use self::fail_point::FailPoint;
-pub use self::thread::{
-    Thread, block_on, join_thread, parallelism, spawn_blocking, spawn_low_priority,
-};
+pub use self::low_priority::{spawn_low_priority, yield_if_turn_is_over};
+pub use self::thread::{Thread, block_on, join_thread, parallelism, spawn_blocking};
 
 /// What `--version` prints after the program's name. `tools/release` looks for the suffix.
 pub const BUILD_VERSION: &str = if cfg!(feature = "test-util") {

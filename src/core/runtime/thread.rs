@@ -1,33 +1,22 @@
 //! Threads that each run a single-threaded tokio runtime.
 
-use std::cell::RefCell;
 use std::convert::Infallible;
 use std::io;
-use std::rc::Rc;
 use std::sync::mpsc::sync_channel;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
-use tokio::task::{JoinSet, LocalSet};
 
-use super::simulation;
+use super::{low_priority, simulation};
 
 /// How long an exiting thread waits for its blocking tasks. Disk reads finish sooner, but a DNS
 /// lookup may take many seconds.
 const BLOCKING_TASK_GRACE: Duration = Duration::from_millis(500);
 
-/// How many ordinary tasks may run before those of [low priority](spawn_low_priority) get a turn, in
-/// which tokio runs up to 61.
+/// How many ordinary tasks may run before those of [low priority](low_priority) get a turn.
 const TASKS_PER_TURN: u32 = 256;
-
-thread_local! {
-    /// The tasks that run beside the main future of a [`Thread`].
-    static LOCAL_TASKS: RefCell<Option<Rc<LocalSet>>> = const { RefCell::new(None) };
-}
 
 /// A named thread with its own runtime. Dropping the handle blocks until the thread has exited.
 #[derive(Debug)]
@@ -64,7 +53,7 @@ impl Thread {
         let run = move || match new_runtime() {
             Ok(runtime) => {
                 started.send(Ok(runtime.handle().clone())).ok();
-                run_with_local_tasks(&runtime, main());
+                low_priority::block_on(&runtime, main());
                 runtime.shutdown_timeout(BLOCKING_TASK_GRACE);
             }
             Err(error) => drop(started.send(Err(error))),
@@ -99,37 +88,6 @@ impl Drop for Thread {
     fn drop(&mut self) {
         join_thread(self.join_handle.take());
     }
-}
-
-fn run_with_local_tasks(runtime: &Runtime, main: impl Future<Output = ()>) {
-    let tasks = Rc::new(LocalSet::new());
-    LOCAL_TASKS.set(Some(Rc::clone(&tasks)));
-    // A `LocalSet` polls its main future whenever one of its tasks is woken. On a worker, that would
-    // poll every accept loop before each check. This wrapper polls `main` only if `main` was woken.
-    let mut main = FuturesUnordered::from_iter([main]);
-    tasks.block_on(runtime, main.next());
-
-    // The destructors of unfinished tasks may need the runtime.
-    let _guard = runtime.enter();
-    LOCAL_TASKS.set(None);
-    drop(tasks);
-}
-
-/// Spawns a task that serves a client, and so must not hold up the node's other work.
-///
-/// tokio has no priorities, and its queue is first in, first out. Behind 10,000 ready connections, a
-/// replica's acknowledgement or a ping would wait for half a second at each of its steps. But a
-/// [`LocalSet`] has a queue of its own, which gets a turn only between the ordinary tasks.
-///
-/// Outside a [`Thread`], and in the simulator, this spawns an ordinary task.
-pub fn spawn_low_priority<T: Send + 'static>(
-    tasks: &mut JoinSet<T>,
-    task: impl Future<Output = T> + Send + 'static,
-) {
-    match LOCAL_TASKS.with_borrow(Option::clone) {
-        Some(local_tasks) => tasks.spawn_local_on(task, &local_tasks),
-        None => tasks.spawn(task),
-    };
 }
 
 /// Joins `thread`, if there is one, and logs if it panicked.
@@ -193,7 +151,10 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use tokio::task::JoinSet;
+
     use super::*;
+    use crate::runtime::spawn_low_priority;
 
     #[test]
     fn an_ordinary_task_overtakes_a_backlog_of_low_priority() {

@@ -12,6 +12,7 @@ use ratelimit_core::protocol::frame::{
     encode_within,
 };
 use ratelimit_core::runtime::containment::{Contained, contain};
+use ratelimit_core::runtime::yield_if_turn_is_over;
 use ratelimit_core::types::{MonoTime, NodeId};
 use ratelimit_transport::CloseCode;
 use ratelimit_transport::endpoint::wait_for_silence;
@@ -140,6 +141,7 @@ impl RequestStream {
                     Ok(Some(chunks)) => {
                         let arrived = self.fill_input(chunks, read.waited).await;
                         self.process_input(arrived, frame_timer.as_mut()).await?;
+                        yield_if_turn_is_over().await;
                     }
                     Ok(None) if self.has_partial_frame => {
                         return Err(StreamEnd::Reset(CloseCode::BadFrame));

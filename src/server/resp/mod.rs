@@ -31,6 +31,7 @@ use ratelimit_core::protocol::call::{self, CallError};
 use ratelimit_core::protocol::client::PolicyKey;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::containment::Contained;
+use ratelimit_core::runtime::yield_if_turn_is_over;
 use ratelimit_core::types::MonoTime;
 use ratelimit_transport::tls::web::WebTls;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -263,6 +264,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> RespConnection<'a, S> {
         let mut input = mem::take(&mut self.input);
         let mut parsed = 0;
         let next = loop {
+            self.pending.poll_during(yield_if_turn_is_over()).await;
             // A command that changes the caller ends its pipeline.
             let dispatcher = match self.session.refresh_caller() {
                 Some(caller) => self.dispatcher.for_caller(caller.clone(), Hop::Client),
