@@ -18,8 +18,8 @@ use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::protocol::provisional::NeededCommit;
 use ratelimit_core::types::{DurabilityLevel, NodeId, Slot, SlotTime, validate_key};
 
-use crate::clock::boot_now_ms;
 use crate::clock::wall::WallClockMonitor;
+use crate::clock::{boot_now_ms, mono_now};
 use crate::error::EngineError;
 use crate::escrow::Escrow;
 use crate::options::{EngineOptions, NodeInfo, NodeRole};
@@ -75,7 +75,7 @@ pub struct Engine {
     wall_clock: Arc<WallClockMonitor>,
     quorum: Arc<dyn CommitQuorum>,
     counters: Arc<EngineCounters>,
-    load: LoadMeter,
+    load: Arc<LoadMeter>,
     recorder: DecisionRecorder,
     waiters: Arc<WaitQueues>,
     disk_space: DiskSpaceMonitor,
@@ -124,7 +124,8 @@ impl Engine {
             .table()
             .set_wall_clock(Arc::<WallClockMonitor>::clone(&wall_clock));
 
-        let checker = Checker::new(&states, &quorum, &counters);
+        let load = Arc::new(LoadMeter::default());
+        let checker = Checker::new(&states, &quorum, &counters, &load);
         let waiters = Arc::new(WaitQueues::new(options.waiters));
         let engine = Self {
             resolver: Resolver::new(&recovered.info, &states, &quarantine)?,
@@ -147,7 +148,7 @@ impl Engine {
             wall_clock,
             quorum,
             counters,
-            load: LoadMeter::default(),
+            load,
             stored_acceptor_states: recovered.acceptor_states,
             incomplete_slots: recovered.incomplete_slots,
             after_power_loss: options.after_power_loss,
@@ -654,7 +655,7 @@ impl Engine {
         &self.counters
     }
 
-    pub const fn load(&self) -> &LoadMeter {
+    pub fn load(&self) -> &LoadMeter {
         &self.load
     }
 
@@ -738,6 +739,10 @@ impl GrantTracker for Engine {
         } else {
             self.committer().disk_is_slow()
         }
+    }
+
+    fn trusts_silence(&self) -> bool {
+        self.load.trusts_silence(mono_now())
     }
 
     fn record_replaced_grant(&self, failed_open: bool) {

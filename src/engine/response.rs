@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use ratelimit_core::api::DEFAULT_TIMEOUT;
 use ratelimit_core::policy::{Durability, Policy};
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{
@@ -50,6 +51,15 @@ pub const OWNER_SILENT: WireError = WireError::CountsUnavailable {
 pub const TIMED_OUT: WireError = WireError::CountsUnavailable {
     cause: Outage::Timeout,
     retry_ms: OUTAGE_RETRY_MS,
+};
+
+/// The error for a check that would fail open if the node [trusted silence]. Nothing was counted. As
+/// after a check that is shed, the hint keeps clients from adding retries to the load.
+///
+/// [trusted silence]: crate::LoadMeter::trusts_silence
+pub(crate) const TOO_BUSY_TO_TELL: WireError = WireError::CountsUnavailable {
+    cause: Outage::Timeout,
+    retry_ms: DEFAULT_TIMEOUT.as_secs() * 1000,
 };
 
 /// Whether a check consumes permits.
@@ -171,6 +181,11 @@ pub trait GrantTracker: Send + Sync {
     /// Whether a pending `barrier` waits for a disk that has stalled, on this node or on a replica.
     fn is_stalled(&self, _barrier: CommitBarrier) -> bool {
         false
+    }
+
+    /// See [`LoadMeter::trusts_silence`](crate::LoadMeter::trusts_silence).
+    fn trusts_silence(&self) -> bool {
+        true
     }
 
     /// Counts a decision that was replaced: with a degraded grant if `failed_open`, and otherwise
@@ -313,6 +328,9 @@ impl PendingDecision {
         let is_pending = status == CommitStatus::Pending;
         let fails_open = match barrier.fails_open {
             FailsOpen::Never => false,
+            FailsOpen::InOutage if !tracker.trusts_silence() => {
+                status == CommitStatus::StorageFailed
+            }
             FailsOpen::InOutage => !is_pending || (decision.allowed && tracker.is_stalled(barrier)),
             FailsOpen::Always => !is_pending || decision.allowed,
         };

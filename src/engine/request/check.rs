@@ -16,9 +16,11 @@ use ratelimit_core::runtime::{simulation, spawn_blocking};
 use ratelimit_core::types::{ReservationId, SlotSet, SlotTime, StateId};
 use tokio::sync::Semaphore;
 
+use crate::clock;
 use crate::policy::registry::ActivePolicy;
 use crate::response::{
     CheckMode, CommitBarrier, CommitStatus, FailsOpen, OUTAGE_RETRY_MS, PendingDecision,
+    TOO_BUSY_TO_TELL,
 };
 use crate::state::quorum::CommitQuorum;
 use crate::state::state_store::{StateStore, StateUnavailable};
@@ -27,6 +29,7 @@ use crate::table::{
     CheckOutcome, KeyQuery, KeyUnavailable, NoVerdict, ReservationRequest, StampedVerdict,
     WaiterQuery, key,
 };
+use crate::telemetry::load::LoadMeter;
 use crate::telemetry::metrics::{DegradedReason, EngineCounters};
 
 /// Attempts to load a key or free capacity for it before the check is rejected. An attempt can fail
@@ -161,6 +164,7 @@ pub(crate) struct Checker {
     states: Arc<StateStore>,
     quorum: Arc<dyn CommitQuorum>,
     counters: Arc<EngineCounters>,
+    load: Arc<LoadMeter>,
     load_permits: Arc<Semaphore>,
 }
 
@@ -169,11 +173,13 @@ impl Checker {
         states: &Arc<StateStore>,
         quorum: &Arc<dyn CommitQuorum>,
         counters: &Arc<EngineCounters>,
+        load: &Arc<LoadMeter>,
     ) -> Self {
         Self {
             states: Arc::clone(states),
             quorum: Arc::clone(quorum),
             counters: Arc::clone(counters),
+            load: Arc::clone(load),
             load_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LOADS)),
         }
     }
@@ -760,6 +766,15 @@ impl Checker {
         retry_after_ms: u64,
     ) -> PendingDecision {
         let policy = &active.policy;
+        let is_silence = matches!(
+            reason,
+            DegradedReason::NoQuorum | DegradedReason::OwnerUnreachable
+        );
+        let needs_evidence = FailsOpen::of(policy) == FailsOpen::InOutage;
+        if is_silence && needs_evidence && !self.load.trusts_silence(clock::mono_now()) {
+            return self.reject(TOO_BUSY_TO_TELL);
+        }
+
         let allowed = policy.fails_open();
         self.counters.record_degraded();
         active.counters.record_degraded_reason(reason, allowed);

@@ -106,6 +106,12 @@ impl Gate<'_> {
         engine.enter(|it| it.load().is_overloaded(self.dispatcher.now()))
     }
 
+    /// See [`LoadMeter::trusts_silence`](ratelimit_engine::LoadMeter::trusts_silence).
+    pub(crate) fn trusts_silence(self) -> bool {
+        let engine = self.dispatcher.backend().engine();
+        engine.enter(|it| it.load().trusts_silence(self.dispatcher.now()))
+    }
+
     /// Returns the results of `checks` that were not admitted because of `error`.
     pub(crate) fn refusals_of(
         self,

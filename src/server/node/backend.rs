@@ -204,6 +204,10 @@ impl GrantTracker for Guarded<Engine> {
         self.enter(|engine| engine.is_stalled(barrier))
     }
 
+    fn trusts_silence(&self) -> bool {
+        self.enter(|engine| engine.trusts_silence())
+    }
+
     fn record_replaced_grant(&self, failed_open: bool) {
         self.enter(|engine| engine.record_replaced_grant(failed_open));
     }

@@ -354,10 +354,13 @@ impl EnvoyService {
     ) -> CheckResult {
         let policy = check.request().target.policy;
         let fails_open = self.dispatcher.policies(|it| it.fails_open(&policy))?;
+        let is_shadow = !self.dispatcher.policies(|it| it.is_enforced(&policy))?;
+        let has_evidence =
+            outage == WireError::StorageFailed || self.dispatcher.gate().trusts_silence();
         let deadline = self.deadline_after_denial(deadline);
         match check.peek(1, &self.dispatcher, deadline).await {
             Ok(peeked) if !peeked.allowed || peeked.source == WireSource::Unlimited => Ok(peeked),
-            Ok(peeked) if fails_open => Ok(WireDecision {
+            Ok(peeked) if fails_open && (has_evidence || is_shadow) => Ok(WireDecision {
                 source: WireSource::Degraded,
                 remaining: 0,
                 cause: None,

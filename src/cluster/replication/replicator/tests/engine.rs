@@ -1,7 +1,11 @@
 //! The replicator together with a real engine.
 
+use std::time::Duration;
+
 use ratelimit_core::policy::OnFailure;
 use ratelimit_core::protocol::client::ReservationTerms;
+use ratelimit_core::protocol::error::Outage;
+use ratelimit_engine::clock::mono_now;
 
 use super::*;
 use crate::test_util::{open_engine, replicator};
@@ -11,8 +15,11 @@ fn standalone_engine(data_dir: Option<&Path>) -> Arc<Engine> {
     let mut set = PolicySet::default();
     let mut policy = Policy::new("2/hour".parse::<Limit>().unwrap());
     policy.durability = Some(Durability::Process);
-    let mut trial = policy.clone();
-    (trial.shadow, trial.on_failure) = (true, OnFailure::Allow);
+    let mut open = policy.clone();
+    open.on_failure = OnFailure::Allow;
+    let mut trial = open.clone();
+    trial.shadow = true;
+    set.policies.insert("open".to_owned(), open);
     set.policies.insert("api".to_owned(), policy);
     set.policies.insert("trial".to_owned(), trial);
     open_engine(&options(data_dir, NodeRole::Standalone), &set).unwrap()
@@ -131,7 +138,7 @@ async fn without_a_quorum_nothing_is_counted_and_keys_over_the_limit_are_denied(
     let full = check("full");
     assert_eq!((full.allowed, full.source), (false, WireSource::Owner));
     let no_quorum = WireError::CountsUnavailable {
-        cause: ratelimit_core::protocol::error::Outage::NoQuorum,
+        cause: Outage::NoQuorum,
         retry_ms: 200,
     };
     let half = engine.check_one("api", "half", 1).unreleased();
@@ -214,5 +221,52 @@ async fn without_a_quorum_shadow_mode_reports_what_the_counts_would_deny() {
         let decision = check(key);
         let actual = (decision.allowed, decision.shadow_denied, decision.source);
         assert_eq!(actual, (true, shadow_denied, source), "{key}");
+    }
+}
+
+#[tokio::test]
+async fn an_overloaded_node_fails_open_on_silence_only_in_shadow_mode() {
+    let after_the_test = mono_now().plus(Duration::from_hours(1));
+    let long_ago = MonoTime::default();
+    let degraded = Ok(WireSource::Degraded);
+    let timeout = Err(WireError::CountsUnavailable {
+        cause: Outage::Timeout,
+        retry_ms: 3000,
+    });
+    let lost = Err(WireError::ResponseLost);
+    let all_open = [&degraded; 4];
+    for (policy, shed_at, expected) in [
+        ("open", after_the_test, [&timeout, &timeout, &lost, &lost]),
+        ("open", long_ago, all_open),
+        ("trial", after_the_test, all_open),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = standalone_engine(Some(dir.path()));
+        engine.load().record_shedding(shed_at);
+
+        // The replicas of one key fall silent while it gets its last permits, and a denial.
+        let slot = engine.resolver().slot_of("spent");
+        let owner = engine.info().node;
+        let chosen = SlotConfig {
+            version: 1,
+            epoch: engine.table().slots().position(slot).epoch,
+            owner,
+            replicas: Replicas::from_nodes(&[owner, A, B]),
+        };
+        replicator(&engine).start_serving(slot, &chosen, &[]);
+        let grant = engine.check_one(policy, "spent", 2);
+        let denial = engine.check_one(policy, "spent", 1);
+        engine.committer().commit_all().await.unwrap();
+        serve(&engine, "new", &[A, B]);
+        expire_grace_periods(&replicator(&engine));
+
+        let results = [
+            engine.owner_unreachable(&CheckRequest::named(policy, "remote", 1)),
+            engine.check_one(policy, "new", 1).release(&*engine),
+            grant.release(&*engine),
+            denial.release(&*engine),
+        ];
+        let sources = results.map(|result| result.map(|decision| decision.source));
+        assert_eq!(sources.each_ref(), expected, "{policy}, {shed_at:?}");
     }
 }

@@ -12,6 +12,7 @@ use tonic::Request;
 
 use super::request;
 use crate::auth::Authenticator;
+use crate::dispatch::backend::Backend as _;
 use crate::grpc::envoy::messages::{Code, DescriptorStatus, RateLimitResponse};
 use crate::grpc::envoy::{EnvoyCounters, EnvoyService};
 use crate::tests::fake_backend::{FakeBackend, Script};
@@ -219,4 +220,18 @@ async fn hits_whose_charge_is_not_durable_pass_only_if_their_policy_fails_open()
         assert!(response.dynamic_metadata.is_some(), "{descriptor}");
         assert_eq!(backend.commands().len(), 1, "one charge: {descriptor}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hits_whose_charge_times_out_do_not_pass_at_an_overloaded_node() {
+    let (backend, service) = service();
+    backend.update_progress(|progress| progress.synced = 0);
+    let code = || overall_code(&service, &["open=a hits:1"], Duration::from_secs(60));
+    assert_eq!(code().await, Some(Code::Ok));
+
+    let after_the_test = mono_now().plus(Duration::from_hours(1));
+    backend
+        .engine()
+        .enter(|it| it.load().record_shedding(after_the_test));
+    assert_eq!(code().await, Some(Code::OverLimit));
 }
