@@ -270,10 +270,12 @@ impl<'a> Listing<'a> {
                 };
                 let active = self.policies.named(&filter.policy)?;
                 let policy = &active.policy;
-                if name.is_hash() {
+                // Under any other policy, an end user could end the listing with a key that looks
+                // like a hash.
+                if name.is_hash() && policy.secret_keys == Some(true) {
                     active.require_limits_by_hash()?;
                 }
-                let file_limits = self.file_limits(active, name);
+                let file_limits = self.file_limits(active, name, key);
                 let (tier, usage) = reader.usage(key, policy, file_limits)?;
                 let limits: Vec<_> = usage.into_iter().map(WireUsage::from).collect();
                 let has_limit_of = |kind| limits.iter().any(|usage| usage.kind == kind);
@@ -298,11 +300,26 @@ impl<'a> Listing<'a> {
     }
 
     /// The limits that the policy file has for a key, which may be stored by its hash.
-    fn file_limits<'p>(&self, policy: &'p ActivePolicy, name: &KeyName) -> &'p Limits {
-        match self.registry.hasher().parse(&name.key) {
-            Ok(hash) => policy.limits_for_hash(hash),
-            Err(_) => policy.limits_for(&name.key),
+    ///
+    /// A hash does not say whether its key has a prefix, but the key's counters may. For example, a
+    /// key that counts by the day is not under the policy's own `100/s`, which would show no usage.
+    fn file_limits<'p>(
+        &self,
+        active: &'p ActivePolicy,
+        name: &KeyName,
+        key: &KeyCopy,
+    ) -> &'p Limits {
+        let Ok(hash) = self.registry.hasher().parse(&name.key) else {
+            return active.limits_for(&name.key);
+        };
+        let own = active.limits_for_hash(hash);
+        if active.exact_key(hash).is_some() || !own.is_counted() || key.state.has_counters_for(own)
+        {
+            return own;
         }
+        let mut of_prefixes = active.policy.prefixes.values();
+        let in_use = of_prefixes.find(|it| it.is_counted() && key.state.has_counters_for(it));
+        in_use.unwrap_or(own)
     }
 
     /// Appends `/128` to an address that was a key of its own under an earlier `ipv6_prefix`. The
@@ -324,7 +341,8 @@ impl<'a> Listing<'a> {
             let by_admin = layers.all(key.at).filter(|value| !value.automatic);
             return by_admin.map(|value| name.entry(value, key.at)).collect();
         };
-        let layers = layers.in_force(&active.policy, self.file_limits(active, name), key.at);
+        let file_limits = self.file_limits(active, name, key);
+        let layers = layers.in_force(&active.policy, file_limits, key.at);
         layers
             .all(key.at)
             .map(|value| name.entry(value, key.at))

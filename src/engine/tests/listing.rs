@@ -411,6 +411,31 @@ async fn the_text_of_an_evicted_key_is_replaced_once_it_is_secret() {
 }
 
 #[tokio::test]
+async fn no_key_breaks_the_listings_of_a_policy_with_prefixes() {
+    let mut set = policy_set(true);
+    let prefixes = &mut set.policies.get_mut("plan").unwrap().prefixes;
+    prefixes.insert("hash:b".into(), "5/day".parse().unwrap());
+    let engine = open_on(&Arc::new(MemoryStore::new()), &set);
+    let hasher = engine.policies().hasher();
+    let keys = [
+        format!("hash:{}-{}", "a".repeat(32), "b".repeat(8)),
+        format!("hash:{}-{}", "b".repeat(32), "b".repeat(8)),
+        hasher.show(hasher.key("victim")).to_string(),
+        "hash:".to_owned(),
+        "2001:db8::/48".to_owned(),
+        "\0\n\u{1b}*".to_owned(),
+        "é".repeat(128),
+    ];
+    for key in &keys {
+        engine.check_one("plan", key, 2);
+    }
+    let listed = usage(&engine).unwrap();
+    assert_eq!(listed.len(), keys.len());
+    assert!(listed.iter().all(|it| it.ends_with("=2")), "{listed:?}");
+    assert!(overrides(&engine, None, None).is_empty());
+}
+
+#[tokio::test]
 async fn a_text_that_looks_like_a_hash_is_listed_by_its_own_hash() {
     let (_, engine) = open(false);
     let hasher = engine.policies().hasher();

@@ -675,6 +675,19 @@ async fn file_overrides_apply_to_secret_keys_and_a_listed_hash_can_be_used() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
+async fn a_key_that_looks_like_a_hash_is_listed_under_a_policy_with_prefixes() {
+    let test = Deployment::start(1, &format!("{API}override.'gold-*' = '9/hour'")).await;
+    let imitation = format!("hash:{}-{}", "a".repeat(32), "b".repeat(8));
+    for key in ["gold-1", &imitation] {
+        let start = format!("GET /v1/check/api?key={key}");
+        assert_eq!(test.http(0, CLIENT_TOKEN, &start, "").status, 200);
+    }
+    let listed = test.read("/v1/usage?policy=api");
+    assert_eq!(listed["keys"].as_array().unwrap().len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
 async fn a_scheme_without_a_credential_counts_as_no_header() {
     let test = Deployment::start(1, &format!("{ENVOY}{API}")).await;
     for (address, scheme) in [
