@@ -70,6 +70,7 @@ pub use self::engine::Engine;
 pub use self::error::{EngineError, lost_overrides_hint};
 pub use self::limiter::{Limiter, LimiterOptions};
 pub use self::options::{EngineOptions, NodeInfo, NodeRole};
+pub use self::policy::credentials::CredentialMarks;
 pub use self::policy::orphans::{OrphanCause, OrphanSearch, Orphans};
 pub use self::policy::registry::INLINE_POLICIES_LABEL;
 pub use self::policy::resolver::Resolver;

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::admin::{
-    CredentialStatus, DurabilityCounts, NodeStatus, PolicyFileState, RecentChecks, StorageHealth,
+    CredentialStatus, DurabilityCounts, NodeNotices, NodeStatus, PolicyFileState, RecentChecks,
+    StorageHealth,
 };
 use ratelimit_core::protocol::replicas::ReplicaLink;
 use ratelimit_core::protocol::vitals::NodeVitals;
@@ -55,6 +56,8 @@ pub fn node_status(engine: &Engine, cluster: ClusterFields) -> NodeStatus {
         levels.filter(|&level| level == durability).count() as u64
     };
     let uptime = clock::mono_now().since(info.started);
+    let mut exposed = engine.resolver().credential_marks().exposed.clone();
+    exposed.retain(|name| policies.named(name).is_ok_and(|it| it.is_secret_by_default));
     NodeStatus {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         node: info.node.to_string(),
@@ -82,11 +85,6 @@ pub fn node_status(engine: &Engine, cluster: ClusterFields) -> NodeStatus {
             .quarantines()
             .count(now, quarantine.longest_window_ms()),
         quarantine_ms: quarantine.all_slots_left_ms(now),
-        power_loss_quarantine_ms: quarantine.power_loss_left_ms(
-            policies.all().map(|active| (active.hash, &active.policy)),
-            policies.allows_inline(),
-            now,
-        ),
         storage: storage_health(states),
         data_dir: info.data_dir.clone(),
         policies: policies.all().len() as u64,
@@ -119,6 +117,14 @@ pub fn node_status(engine: &Engine, cluster: ClusterFields) -> NodeStatus {
         acknowledgements_refused: cluster.acknowledgements_refused,
         followed_file_differs_ms: cluster.followed_file_differs_ms,
         vitals: cluster.vitals,
+        notices: NodeNotices {
+            power_loss_quarantine_ms: quarantine.power_loss_left_ms(
+                policies.all().map(|active| (active.hash, &active.policy)),
+                policies.allows_inline(),
+                now,
+            ),
+            exposed_policies: exposed.into_iter().collect(),
+        },
     }
 }
 

@@ -14,7 +14,7 @@ pub use ratelimit_core::protocol::admin::{
     ClockHealth, CredentialStatus, DenialKind, DeniedKey, DiskSpace, DomainActivity,
     DurabilityCounts, FailingCaller, FailureCounts, FailureReason, HandOff, HandOffStep, HotKey,
     HotKeys, InitOutcome, KeyInspection, KeyOwner, LatencyBucket, LimitInspection, MinuteDenials,
-    NodeActivity, NodeCommand, NodeDenials, NodeLoad, NodeState, NodeStatus, OwnerRun,
+    NodeActivity, NodeCommand, NodeDenials, NodeLoad, NodeNotices, NodeState, NodeStatus, OwnerRun,
     PolicyActivity, PolicyFileState, PolicySummary, PolicyTag, PolicyVersion, RecentChecks,
     ReservationInspection, RingNode, RingStatus, SettingDigest, SlotOwner, StorageHealth,
     TierSummary,

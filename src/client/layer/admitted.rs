@@ -52,13 +52,17 @@ struct Shared {
 pub(super) struct Target {
     pub(super) policy: String,
     pub(super) key: String,
+    pub(super) is_credential: bool,
     /// The limits, if the policy is inline.
     pub(super) limits: Option<Limits>,
 }
 
 impl Target {
     pub(super) fn check(&self, cost: u64) -> Check<'_> {
-        let check = Check::new(&self.policy, &self.key).cost(cost);
+        let mut check = Check::new(&self.policy, &self.key).cost(cost);
+        if self.is_credential {
+            check = check.credential();
+        }
         match self.limits.clone() {
             Some(limits) => check.limits(limits),
             None => check,

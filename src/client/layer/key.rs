@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use http::header::HeaderName;
 use http::request::Parts;
-use ratelimit_core::types::header_key;
+use ratelimit_core::types::{header_key, names_credential};
 
 /// Finds the rate limit key of a request.
 ///
@@ -15,6 +15,11 @@ pub trait KeyExtractor: Send + Sync + 'static {
     /// Returns the key, or `None` to reject the request with 400. To exempt requests from the
     /// limit, use [`skip_if`](crate::RateLimitLayer::skip_if).
     fn extract<'r>(&self, request: &'r Parts) -> Option<Cow<'r, str>>;
+
+    /// Returns whether the keys are [credentials](crate::Check::credential). By default, they are not.
+    fn is_credential(&self) -> bool {
+        false
+    }
 }
 
 impl<F: Fn(&Parts) -> Option<String> + Send + Sync + 'static> KeyExtractor for F {
@@ -34,9 +39,12 @@ impl<F: Fn(&Parts) -> Option<String> + Send + Sync + 'static> KeyExtractor for F
 /// invented token gets a limit of its own. So authenticate first, or limit the caller's address too
 /// with [`also`](crate::RateLimitLayer::also).
 ///
-/// Give the policy `secret_keys = true`, so that operators do not see the tokens. A key of more than
-/// 256 bytes is rejected with 400. If your tokens can be longer, as JWTs often are, use a closure
-/// that returns the authenticated user instead.
+/// Give the policy `secret_keys = true`, so that operators do not see the tokens. Without that, they
+/// are secret only from the first request on, and only if the header's name means a credential, as
+/// `Authorization` and `X-Api-Key` do.
+///
+/// A key of more than 256 bytes is rejected with 400. If your tokens can be longer, as JWTs often
+/// are, use a closure that returns the authenticated user instead.
 #[derive(Debug, Clone)]
 pub struct HeaderKey(HeaderName);
 
@@ -56,6 +64,10 @@ impl KeyExtractor for HeaderKey {
         }
         let key = header_key(self.0.as_str(), value).ok()?;
         (!key.is_empty()).then_some(Cow::Borrowed(key))
+    }
+
+    fn is_credential(&self) -> bool {
+        names_credential(self.0.as_str())
     }
 }
 

@@ -235,6 +235,7 @@ impl RateLimitLayer {
     /// use ratelimit_client::{Client, HeaderKey, RateLimitLayer, RejectionCause};
     ///
     /// # fn example(client: Client) {
+    /// // The policy has `secret_keys = true`.
     /// let layer = RateLimitLayer::new(client, "api", HeaderKey::new(AUTHORIZATION))
     ///     .on_rejection(|rejection| match rejection.cause {
     ///         RejectionCause::MissingKey { .. } => StatusCode::UNAUTHORIZED.into_response(),
@@ -309,10 +310,11 @@ impl LayerConfig {
 
     /// The request's policies and keys. The error is the first policy whose key is missing.
     fn targets(&self, request: &Parts) -> Result<Vec<Target>, String> {
-        let target = |policy: String, key: &dyn KeyExtractor| match key.extract(request) {
+        let target = |policy: String, source: &dyn KeyExtractor| match source.extract(request) {
             Some(key) if !key.is_empty() => Ok(Target {
                 policy,
                 key: key.into_owned(),
+                is_credential: source.is_credential(),
                 limits: None,
             }),
             _ => Err(policy),

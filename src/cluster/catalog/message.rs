@@ -3,6 +3,7 @@
 use ratelimit_core::protocol::admin::PolicyTag;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{ClusterVersion, NodeId, VersionRange};
+use ratelimit_engine::CredentialMarks;
 use ratelimit_engine::escrow::{Claim, TermsByPolicy};
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +11,8 @@ use super::contents::{Author, RawCatalog};
 use super::survey::Peers;
 use crate::revision::PolicySetVersion;
 
-/// `Copy`, `Promise` and `HoldReserves` are for any node, and the others for the owner of the catalog's slot.
+/// `Copy`, `Promise`, `HoldReserves` and `AddMarks` are for any node, and the others for the owner of
+/// the catalog's slot.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
     /// Reads the receiver's copy.
@@ -24,6 +26,8 @@ pub(super) enum Request {
     Promise(ClusterVersion),
     /// Has the receiver keep the reserves of these terms. It needs cluster version 2.
     HoldReserves(TermsByPolicy),
+    /// Has the receiver store these marks with its own. It needs cluster version 3.
+    AddMarks(CredentialMarks),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +60,7 @@ pub(super) enum Response {
     Text(Option<String>),
     Promised(Promise),
     Holding(Box<Holding>),
+    Marked,
 }
 
 /// A node's state after a [`Request::HoldReserves`].

@@ -20,6 +20,9 @@
 //!
 //! [`contents`] and [`message`] have the data. [`file`](mod@file) decides when the node's own
 //! policy file is applied. [`finalize`] prepares a new cluster version, by a [`survey`].
+//!
+//! The [marks](ratelimit_engine::CredentialMarks) of policies with credentials take none of these
+//! steps. They only accumulate, so each node sends its own to its peers, even while slot 0 is down.
 
 mod contents;
 mod copy;

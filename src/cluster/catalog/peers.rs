@@ -32,6 +32,13 @@ impl PeerRevisions {
         self.0.borrow().is_empty()
     }
 
+    /// The members that have announced something.
+    pub(super) fn connected(&self) -> Vec<NodeId> {
+        let peers = self.0.borrow();
+        let connected = peers.iter().filter(|(_, announced)| announced.is_some());
+        connected.map(|(peer, _)| *peer).collect()
+    }
+
     /// Whether there are other members, and none of them has announced anything.
     pub(super) fn are_all_silent(&self) -> bool {
         let peers = self.0.borrow();

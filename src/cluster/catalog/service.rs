@@ -9,9 +9,10 @@ use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::admin::{ActivePolicies, PolicyFileState, PolicyTag};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::snapshot::{SnapshotChunk, SnapshotRequest};
+use ratelimit_core::runtime::spawn_blocking;
 use ratelimit_core::types::{ClusterVersion, NodeId, Slot};
 use ratelimit_engine::escrow::{Claim, TermsByPolicy};
-use ratelimit_engine::{Engine, PromiseError, clock};
+use ratelimit_engine::{CredentialMarks, Engine, PromiseError, clock};
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 
@@ -65,6 +66,8 @@ pub struct CatalogService {
     owner: CatalogOwner,
     orphans: OrphanGuard,
     peers: Arc<PeerRevisions>,
+    /// What each peer has been sent on its current connection, or is being sent.
+    sent_marks: Mutex<BTreeMap<NodeId, Arc<CredentialMarks>>>,
     /// Keeps an older result of [`Self::update_staleness`] from overwriting a newer one.
     staleness_lock: Mutex<()>,
     /// Reaches the peers, and must be used on this runtime. Set when the controller starts.
@@ -109,6 +112,7 @@ impl CatalogService {
             owner: CatalogOwner::new(engine, &copy, &peers),
             orphans: OrphanGuard::new(engine, forwarder, options.is_throwaway),
             peers,
+            sent_marks: Mutex::default(),
             staleness_lock: Mutex::new(()),
             copy,
             network: OnceLock::new(),
@@ -232,9 +236,7 @@ impl CatalogService {
         }
         match self.ask_owner_with_retries(&Request::Text(version)).await? {
             Response::Text(text) => Ok(text),
-            Response::Catalog { .. } | Response::Promised(_) | Response::Holding(_) => {
-                Err(WireError::ResponseLost)
-            }
+            _ => Err(WireError::ResponseLost),
         }
     }
 
@@ -353,6 +355,9 @@ impl CatalogService {
 
     /// Records what a peer has announced, or with `None` that it has disconnected.
     pub(crate) fn set_peer_revision(&self, peer: NodeId, revision: Option<Revision>) {
+        if revision.is_none() {
+            self.sent_marks.lock().remove(&peer);
+        }
         self.peers.set(peer, revision);
         self.update_staleness();
     }
@@ -376,9 +381,38 @@ impl CatalogService {
         self.engine.policies().current().set_stale(may_be_stale);
     }
 
-    /// Resolves once the copy has been replaced. For one waiter.
+    /// Resolves once the copy has been replaced, or a policy has been marked. For one waiter.
     pub(crate) async fn changed(&self) {
-        self.copy.changed().await;
+        tokio::select! {
+            biased;
+            () = self.copy.changed() => {}
+            () = self.engine.resolver().credential_marks_changed() => {}
+        }
+    }
+
+    pub(crate) fn connected_peers(&self) -> Vec<NodeId> {
+        self.peers.connected()
+    }
+
+    /// Returns this node's marks, if `peer` may lack any. The caller must [send](Self::send_marks)
+    /// them.
+    pub(crate) fn take_due_marks(&self, peer: NodeId) -> Option<Arc<CredentialMarks>> {
+        let marks = self.engine.resolver().credential_marks();
+        if marks.is_empty() || self.engine.versions().active() < ClusterVersion::V3 {
+            return None;
+        }
+        let sent = self.sent_marks.lock().insert(peer, Arc::clone(&marks));
+        let is_due = sent.is_none_or(|sent| !Arc::ptr_eq(&sent, &marks));
+        is_due.then_some(marks)
+    }
+
+    /// If this fails, the marks are due again.
+    pub(crate) async fn send_marks(&self, peer: NodeId, marks: &CredentialMarks) {
+        let request = Request::AddMarks(marks.clone());
+        if let Err(error) = self.ask_peer(peer, &request).await {
+            tracing::debug!(%peer, %error, "cannot send the marks of policies yet");
+            self.sent_marks.lock().remove(&peer);
+        }
     }
 
     /// Makes one attempt at whatever is left to do for the slot and the file. Usually nothing is.
@@ -450,11 +484,19 @@ impl CatalogService {
                 return Err(WireError::Unavailable.into());
             }
             Request::HoldReserves(terms) => return Ok(Response::Holding(self.hold(terms)?)),
+            Request::AddMarks(marks) => return self.add_marks(marks.clone()).await,
         };
         Ok(Response::Catalog {
             catalog: catalog.to_raw(),
             outcome,
         })
+    }
+
+    async fn add_marks(&self, marks: CredentialMarks) -> Result<Response, RequestError> {
+        let engine = Arc::clone(&self.engine);
+        let added = spawn_blocking(move || engine.resolver().add_credential_marks(&marks));
+        added.await.map_err(|_| WireError::Unavailable)?;
+        Ok(Response::Marked)
     }
 
     async fn finalize_as_owner(&self) -> Result<(Catalog, Outcome), RequestError> {

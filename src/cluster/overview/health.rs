@@ -11,6 +11,7 @@ use serde::Serialize;
 use super::advice::{Finding, NextStep, NodeRef, Recovery};
 use super::contradiction::Contradictions;
 use super::credentials::{credential_warnings, expired_node_certificates};
+use super::exposed_keys::exposure_notice;
 use super::failing_checks::{
     Visibility, failing_checks, stranger_notices, unmatched_domains_notice,
 };
@@ -203,6 +204,7 @@ impl Health {
         if omitted > 0 {
             warnings.push(format!("… and {omitted} more."));
         }
+        warnings.extend(exposure_notice(cluster, visibility));
         warnings.extend(stranger_notices(cluster));
         warnings.extend(unmatched_domains_notice(cluster, visibility));
         warnings.extend(unfitness_notice(cluster));
@@ -361,7 +363,12 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
 /// The quarantine after a power loss. Nodes do not know how many of their keys have a short limit.
 fn power_loss(cluster: &ClusterSnapshot<'_>) -> Option<Fault> {
     let affected = cluster.nodes.iter().filter_map(|node| {
-        let left_ms = node.report?.status.as_ref()?.power_loss_quarantine_ms?;
+        let left_ms = node
+            .report?
+            .status
+            .as_ref()?
+            .notices
+            .power_loss_quarantine_ms?;
         Some((cluster.redundancy.served_by(node.id), left_ms))
     });
     let (slots, left_ms) = affected.reduce(|a, b| (a.0 + b.0, a.1.max(b.1)))?;
@@ -1162,7 +1169,7 @@ mod tests {
                  2 slots were lost and their keys are quarantined.",
             ),
             (
-                |n| status_mut(&mut n[1]).power_loss_quarantine_ms = Some(42_001),
+                |n| status_mut(&mut n[1]).notices.power_loss_quarantine_ms = Some(42_001),
                 "33 % of keys may be unavailable, because a power loss has quarantined limits of a \
                  minute or less, for up to 43 seconds more.",
             ),

@@ -11,6 +11,7 @@ mod advice;
 mod contradiction;
 mod credentials;
 mod denials;
+mod exposed_keys;
 mod failing_checks;
 mod fitness;
 #[cfg(any(test, feature = "test-util"))]

@@ -19,6 +19,7 @@ pub struct Check<'a> {
     cost: u64,
     limits: Option<Limits>,
     is_refundable: bool,
+    is_credential: bool,
 }
 
 impl<'a> Check<'a> {
@@ -30,6 +31,7 @@ impl<'a> Check<'a> {
             cost: 1,
             limits: None,
             is_refundable: false,
+            is_credential: false,
         }
     }
 
@@ -53,6 +55,14 @@ impl<'a> Check<'a> {
     #[must_use]
     pub const fn refundable(mut self) -> Self {
         self.is_refundable = true;
+        self
+    }
+
+    /// Says that the key is a credential, such as an API key. Unless its policy has a `secret_keys`
+    /// setting, all keys of that policy are secret from then on.
+    #[must_use]
+    pub const fn credential(mut self) -> Self {
+        self.is_credential = true;
         self
     }
 
@@ -159,6 +169,7 @@ pub(super) fn to_operator_target<'a>(check: &Check<'a>) -> Result<PolicyKey<'a>,
 /// Validates the check and returns it in wire form.
 pub fn to_request<'a>(check: &Check<'a>) -> Result<CheckRequest<'a>, Error> {
     Ok(CheckRequest {
+        is_credential: check.is_credential,
         needs_receipt: check.is_refundable,
         ..CheckRequest::new(to_target(check)?, check.cost)
     })

@@ -157,8 +157,8 @@ pub struct Policy {
     /// Whether the keys are secrets, such as API keys. A key's hash then replaces its text wherever
     /// that would be shown, logged or stored, unless the key is an IP address.
     ///
-    /// By default, the keys are secret that a node takes from a header or an Envoy entry whose name
-    /// means a credential, and those that callers name themselves are not.
+    /// By default, all keys become secret once one has been taken from a header or an Envoy entry whose
+    /// name means a credential.
     pub secret_keys: Option<bool>,
     /// If set, each sliding window gives up this share of its permits, and the replicas of a key
     /// answer most checks from memory in return. With one replica, it has no effect.

@@ -9,6 +9,8 @@
 //! A backup is consistent per key, not across keys: each row is its key's state at some moment
 //! during the backup. Rows are copied as they are stored.
 
+use ratelimit_core::types::StateId;
+
 mod collector;
 mod file;
 mod page;
@@ -24,3 +26,7 @@ pub use self::page::{header, read_page};
 pub use self::restore::{
     Restore, RestoreError, RestoreOptions, SimulatedRestore, restored_policies,
 };
+
+/// From cluster version 3 on, this row of a backup has the [marks](crate::CredentialMarks) of the
+/// policies, if there are any. No slot stores a row with this id.
+const MARKS_ROW: StateId = StateId::system(u32::MAX);

@@ -9,8 +9,9 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::snapshot::ROW_OVERHEAD_BYTES;
 use ratelimit_core::runtime::spawn_blocking;
 use ratelimit_core::telemetry::error_chain;
-use ratelimit_core::types::{SlotSet, StateId};
+use ratelimit_core::types::{ClusterVersion, SlotSet, StateId};
 
+use super::MARKS_ROW;
 use crate::clock;
 use crate::engine::Engine;
 use crate::error::lost_overrides_hint;
@@ -159,6 +160,12 @@ impl RowRange {
     /// A snapshot is unordered, so this reads all of it, and keeps the lowest ids that fit.
     fn read(engine: &Engine, cursor: StateId, max_bytes: usize) -> Result<Self, StoreError> {
         let mut range = Self::default();
+        let marks = engine.resolver().credential_marks();
+        let is_requested = MARKS_ROW.slot() == cursor.slot() && MARKS_ROW >= cursor;
+        if is_requested && !marks.is_empty() && engine.versions().active() >= ClusterVersion::V3 {
+            range.insert(MARKS_ROW.0, marks.encode());
+        }
+
         let mut snapshot = FuzzySnapshot::new(SlotSet::from_iter([cursor.slot()]));
         let mut chunk = Vec::new();
         while snapshot.next_chunk(engine.table(), engine.states(), &mut chunk)? {

@@ -12,9 +12,11 @@ use ratelimit_core::protocol::backup::{BackupHeader, BackupPolicies, BackupRow, 
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::{ClusterVersion, Position, Slot, SlotTime, StateId};
 
+use super::MARKS_ROW;
 use super::file::{BackupDecoder, BackupFileError, BackupSummary, Record};
 use crate::clock;
 use crate::options::NodeRole;
+use crate::policy::credentials;
 use crate::recovery::startup::{current_boot, new_identity};
 use crate::state::clock_stamp;
 use crate::storage::NodeIdentity;
@@ -201,14 +203,22 @@ impl Restore {
         let restored = self.slots.entry(part.slot).or_default();
         restored.clock = restored.clock.max(clock);
 
+        let mut marks = None;
         let mut rows = Vec::with_capacity(part.rows.len());
         for BackupRow { id, bytes } in part.rows {
             let id = StateId(id);
+            if id == MARKS_ROW {
+                marks = Some(bytes);
+                continue;
+            }
             let decoded = decode_row(id, &bytes).map_err(|_| BackupFileError::Damaged)?;
             if id == StateId::first_in_slot(part.slot) {
                 restored.quarantine = decoded.quarantine;
             }
             rows.push((id, bytes));
+        }
+        if let Some(marks) = marks {
+            self.store().put_meta(credentials::META_KEY, &marks)?;
         }
         Ok(self.store().put_states(&rows)?)
     }

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use ratelimit_core::policy::{Durability, KeyOverride, Limits};
 use ratelimit_core::protocol::backup::{BackupPolicies, SlotPart};
-use ratelimit_core::protocol::client::{PolicyKey, RequestBody, WireSource};
+use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, RequestBody, WireSource};
 use ratelimit_core::types::{ClusterVersion, Slot, SlotSet, StateId};
+use ratelimit_golden::assert_golden;
 
 use super::page::read_part;
 use super::*;
 use crate::recovery::verify::is_initialized;
 use crate::test_util::{check, open, open_engine, options, policies};
-use crate::{Engine, NodeRole, OnEvicted, clock};
+use crate::{CheckMode, Engine, NodeRole, OnEvicted, clock};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -289,4 +290,28 @@ async fn a_restore_initializes_the_directory_completely_and_only_once() {
     let error = restore(&file, options).unwrap_err().to_string();
     assert!(error.contains("already holds"), "{error}");
     assert_eq!(used(&open(dir.path(), NodeRole::Standalone), 0), 1);
+}
+
+#[tokio::test]
+async fn a_backup_has_the_marks_of_its_policies_from_version_3_on() {
+    for (version, is_kept) in [(ClusterVersion::V2, false), (ClusterVersion::V3, true)] {
+        let mut options = options(None, NodeRole::Standalone);
+        options.supported_version = version;
+        let old = open_engine(&options, &policies(Durability::Process)).unwrap();
+        let request = CheckRequest {
+            is_credential: true,
+            ..CheckRequest::named("api", "token", 1)
+        };
+        let pending = old.check_single(&request, CheckMode::Consume);
+        assert!(pending.decision.is_ok());
+
+        let parts = parts_of(&old);
+        let mut rows = parts.iter().flat_map(|part| &part.rows);
+        if let Some(row) = rows.find(|row| StateId(row.id).is_system()) {
+            assert_golden("backup/marks-row", "marks", &postcard::to_vec(row).unwrap());
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let new = restore(&file_of(&old, parts), restore_options(dir.path())).unwrap();
+        assert_eq!(new.policy_summaries()[0].secret_keys, is_kept);
+    }
 }

@@ -14,7 +14,7 @@ use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{KeyHash, RawKeyHash, Slot, validate_key};
 
 use crate::options::NodeInfo;
-use crate::policy::credentials::CredentialPolicies;
+use crate::policy::credentials::{CredentialMarks, CredentialPolicies};
 use crate::policy::inline::InlinePolicies;
 use crate::policy::registry::{ActivePolicy, PolicyRegistry};
 use crate::state::quarantine::QuarantineManager;
@@ -52,13 +52,28 @@ impl Resolver {
 
     /// Replaces the configured policies.
     pub(crate) fn activate(&self, set: &PolicySet) {
-        self.policies.replace(set);
+        self.policies.replace(set, &self.credential_policies);
         self.ipv6_prefix
             .store(set.ipv6_prefix.bits(), Ordering::Relaxed);
     }
 
     pub const fn policies(&self) -> &PolicyRegistry {
         &self.policies
+    }
+
+    /// The marks that this node knows. The result is the same `Arc` until one is added.
+    pub fn credential_marks(&self) -> Arc<CredentialMarks> {
+        self.credential_policies.marks()
+    }
+
+    /// Makes the keys of the marked policies secret. Blocks for a synced write if any mark is new.
+    pub fn add_credential_marks(&self, marks: &CredentialMarks) {
+        self.credential_policies.add(marks, &self.policies);
+    }
+
+    /// Resolves once a mark has been added. For one waiter. Cancel safe.
+    pub async fn credential_marks_changed(&self) {
+        self.credential_policies.changed().await;
     }
 
     /// How keys that are IPv6 addresses are grouped.
@@ -104,7 +119,7 @@ impl Resolver {
             return Some(hash);
         }
         let policies = self.policies.current();
-        let is_secret = policies.is_secret(&target.policy, target.key, &self.credential_policies);
+        let is_secret = policies.is_secret(&target.policy, target.key);
         let hasher = self.policies.hasher();
         (is_secret || KeyHash::matches(target.key))
             .then(|| hasher.show(hasher.key(&self.ipv6_prefix().group(target.key))))
@@ -246,8 +261,7 @@ impl Resolver {
         target: &PolicyKey<'a>,
     ) -> Result<KeyQuery<'a>, WireError> {
         if !target.is_by_hash() {
-            let may_be_credential = self.credential_policies.contains(policy.configured_name());
-            return self.query(policy, target.key, 0, may_be_credential);
+            return self.key_query(policy, target.key, 0);
         }
         let hash = self.key_hash(target)?;
         let mut query = self.key_query(policy, target.key, 0)?;
@@ -266,8 +280,11 @@ impl Resolver {
         check: &CheckRequest<'a>,
     ) -> Result<KeyQuery<'a>, WireError> {
         // There is no bound on the names of inline policies.
-        if check.is_credential && !policy.is_inline {
-            self.credential_policies.insert(&policy.name);
+        if check.is_credential && policy.policy.secret_keys.is_none() && !policy.is_inline {
+            self.add_credential_marks(&CredentialMarks {
+                secret: [policy.name.clone()].into(),
+                ..CredentialMarks::default()
+            });
         }
         self.query(policy, check.target.key, check.cost, check.is_credential)
     }

@@ -6,6 +6,7 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{ClusterVersion, Slot, StateId, policy_tag};
 
 use crate::engine::Engine;
+use crate::policy::credentials::CredentialMarks;
 use crate::policy::registry::ActivePolicy;
 use crate::request::check::OnEvicted;
 use crate::request::key_access::NotExecuted;
@@ -51,6 +52,12 @@ fn conceal_keys(engine: &Engine, slot: Slot, policy: &ActivePolicy) -> Result<()
             let Some(name) = name.filter(|name| name.policy == policy.name) else {
                 continue;
             };
+            if policy.is_secret_by_default {
+                engine.resolver().add_credential_marks(&CredentialMarks {
+                    exposed: [policy.name.clone()].into(),
+                    ..CredentialMarks::default()
+                });
+            }
             let mut query = engine.resolver().key_query(policy, &name.key, 0)?;
             // The key may have been grouped under another `ipv6_prefix`.
             query.id = id;

@@ -259,10 +259,10 @@ fn a_loss_is_dated_by_the_last_clock_stamp() {
     // An idle node may have granted something five minutes after its stamp.
     let engine = boot_after(&dirs[0], 6);
     assert!(quarantine_ms(&engine) > 0);
-    assert!(engine.status().power_loss_quarantine_ms.is_some());
+    assert!(engine.status().notices.power_loss_quarantine_ms.is_some());
 
     let engine = boot_after(&dirs[1], 60);
-    assert_eq!(engine.status().power_loss_quarantine_ms, None);
+    assert_eq!(engine.status().notices.power_loss_quarantine_ms, None);
     assert_eq!(grant(&engine, TARGET), Some(Durability::Process));
 
     // So a node whose stamps have stopped syncs everything.

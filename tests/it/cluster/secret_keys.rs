@@ -1,14 +1,17 @@
 //! Credentials as keys. The text of a secret key is never shown, logged or stored, and that of any
 //! key can be erased.
 
+use std::convert::Infallible;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use ratelimit_client::KeyHash;
+use http::{HeaderName, Request, Response};
 use ratelimit_client::internal::key_hasher;
+use ratelimit_client::{HeaderKey, KeyHash, RateLimitLayer};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tower::{Layer as _, ServiceExt as _, service_fn};
 
 use crate::cli::online::InProcessNode;
 use crate::resp::RedisConnection;
@@ -31,6 +34,9 @@ limit = "4/hour"
 block_for = "1hour"
 store_keys = true
 "#;
+
+/// Part of the notice in `status` about keys that were stored as text.
+const EXPOSED: &str = "earlier logs, exports and backups have them";
 
 const LIMITED: [u16; 5] = [200, 200, 200, 200, 429];
 
@@ -146,6 +152,21 @@ impl Deployment {
         assert_eq!(&self.read("/v1/usage?policy=api")["keys"][0]["key"], key);
         assert_eq!(&self.read("/v1/hot-keys")["denied"][0]["key"], key);
         key.as_str().unwrap().to_owned()
+    }
+
+    /// Runs a command that is given the text of a key that is not secret yet.
+    fn ctl_in_the_clear(&self, line: &str) {
+        let (code, printed) = self.cluster.ctl(0, &line.split(' ').collect::<Vec<_>>());
+        assert_eq!(code, Some(0), "{line}: {printed}");
+    }
+
+    fn has_secret_policy(&self, node: usize) -> bool {
+        let (_, listing) = self.cluster.ctl(node, &["policy", "list"]);
+        listing.contains("secret_keys")
+    }
+
+    fn reports_exposure(&self) -> bool {
+        self.cluster.ctl(0, &["status"]).1.contains(EXPOSED)
     }
 
     fn backup_contains(&self, text: &str) -> bool {
@@ -574,7 +595,7 @@ async fn a_credential_from_a_header_is_secret_by_default_at_its_owner_too() {
     }
     test.ctl(&format!("block api {MARK}*"), 4);
 
-    // A caller that names the same key does not reveal what is stored, and its own keys are readable.
+    // A caller that names the same key does not reveal it. Only other policies stay readable.
     let check_named = |key: &str| {
         let start = format!("GET /v1/check/api?key={key}");
         test.http(0, CLIENT_TOKEN, &start, "").status
@@ -585,10 +606,11 @@ async fn a_credential_from_a_header_is_secret_by_default_at_its_owner_too() {
     test.ctl("block users bob", 0);
     let listing = test.ctl("override list", 0);
     assert!(
-        listing.contains("alice") && listing.contains("bob"),
+        !listing.contains("alice") && listing.contains("bob"),
         "{listing}"
     );
-    assert!(test.ctl("debug hot", 0).contains("alice"));
+    assert!(!test.ctl("debug hot", 0).contains("alice"));
+    assert!(!test.reports_exposure());
 
     assert!(!test.backup_contains(MARK));
     for node in 0..3 {
@@ -615,24 +637,64 @@ async fn a_node_remembers_after_a_restart_which_policy_has_credentials() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
-async fn a_check_hides_the_text_that_an_admin_has_stored_before() {
-    let test = Deployment::start(1, API).await;
-    for (command, key) in [
-        ("block", "blocked"),
-        ("override set --limit 1/hour", "limited"),
-    ] {
-        let line = format!("{command} api {MARK}-{key}");
-        let (code, _) = test.cluster.ctl(0, &line.split(' ').collect::<Vec<_>>());
-        assert_eq!(code, Some(0));
+async fn the_first_credential_hides_the_stored_keys_on_every_node() {
+    let mut test = Deployment::start(3, API).await;
+    for number in 0..4 {
+        test.ctl_in_the_clear(&format!("override set api {MARK}-{number} --limit 1/hour"));
     }
-    assert!(test.backup_contains(MARK));
+    test.ctl_in_the_clear(&format!("block api {MARK}-leaked"));
+    assert!(!test.reports_exposure());
 
-    assert_eq!(test.check(&format!("{MARK}-blocked")), 429);
+    assert_eq!(test.check("another"), 200);
+    for node in 0..3 {
+        eventually("the node has the mark", || test.has_secret_policy(node));
+    }
+    test.ctl("override list", 0);
+    test.read("/v1/overrides");
+    assert!(!test.backup_contains(MARK));
+    assert!(test.reports_exposure());
+    assert_eq!(test.check(&format!("{MARK}-leaked")), 429);
     assert_eq!(
-        [(); 2].map(|()| test.check(&format!("{MARK}-limited"))),
+        [(); 2].map(|()| test.check(&format!("{MARK}-0"))),
         [200, 429]
     );
-    assert!(!test.backup_contains(MARK));
+
+    let policies = test.file("limits.toml");
+    let apply = format!("policy apply {policies} --yes");
+    fs::write(&policies, API.replace("4/hour", "5/hour")).unwrap();
+    test.ctl(&apply, 0);
+    assert!(test.has_secret_policy(0) && test.reports_exposure());
+
+    let newcomer = test.cluster.add();
+    eventually("a new node has the mark", || {
+        test.has_secret_policy(newcomer)
+    });
+
+    fs::write(&policies, format!("{API}secret_keys = true")).unwrap();
+    test.ctl(&apply, 0);
+    eventually("the notice has ended", || !test.reports_exposure());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long (tools/test --all)"]
+async fn the_layer_hides_the_keys_from_a_header_whose_name_means_a_credential() {
+    let test = Deployment::start(1, API).await;
+    test.ctl_in_the_clear(&format!("block api {MARK}"));
+    let builder = test.cluster.client().timeout(HANG_TIMEOUT);
+    let client = connected(async || builder.clone().connect().await).await;
+    let handler =
+        service_fn(async |_: Request<()>| Ok::<_, Infallible>(Response::new(String::new())));
+
+    for (header, is_secret) in [("x-user", false), ("x-api-key", true)] {
+        let key = HeaderKey::new(HeaderName::from_static(header));
+        let service = RateLimitLayer::new(client.clone(), "api", key).layer(handler);
+        let request = Request::builder().header(header, MARK).body(()).unwrap();
+        assert_eq!(service.oneshot(request).await.unwrap().status(), 429);
+
+        assert_eq!(test.backup_contains(MARK), !is_secret, "{header}");
+        // The check itself has replaced the only text that was stored.
+        assert_eq!(test.reports_exposure(), is_secret, "{header}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

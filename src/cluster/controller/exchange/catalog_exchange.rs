@@ -1,5 +1,5 @@
 //! Runs the catalog's background work. Each node announces the revision of its copy, and a node
-//! that hears of a newer one fetches it.
+//! that hears of a newer one fetches it. Each node also sends its peers the marks of policies.
 
 use std::sync::Arc;
 
@@ -24,6 +24,7 @@ pub(in crate::controller) struct CatalogExchange {
     backoff: FetchBackoff,
     fetches: JoinSet<()>,
     requests: JoinSet<()>,
+    sent_marks: JoinSet<()>,
     /// Has at most one task.
     reconciliation: JoinSet<()>,
 }
@@ -35,6 +36,7 @@ impl CatalogExchange {
             backoff: FetchBackoff::default(),
             fetches: JoinSet::new(),
             requests: JoinSet::new(),
+            sent_marks: JoinSet::new(),
             reconciliation: JoinSet::new(),
         }
     }
@@ -51,6 +53,7 @@ impl CatalogExchange {
     /// Starts to fetch the copy that `peer` has announced, if it is newer.
     pub(in crate::controller) fn on_announcement(&mut self, peer: NodeId, revision: Revision) {
         self.catalog.set_peer_revision(peer, Some(revision));
+        self.send_marks(peer);
         let is_newer = revision.is_newer_than(self.catalog.current().revision());
         if !is_newer || !self.backoff.try_fetch(revision, clock::mono_now()) {
             return;
@@ -87,12 +90,23 @@ impl CatalogExchange {
         });
     }
 
-    /// Starts [`CatalogService::reconcile`], unless it is running.
+    /// Starts [`CatalogService::reconcile`], unless it is running, and sends the marks that are due.
     pub(in crate::controller) fn reconcile(&mut self) {
+        for peer in self.catalog.connected_peers() {
+            self.send_marks(peer);
+        }
         if self.reconciliation.is_empty() {
             let catalog = Arc::clone(&self.catalog);
             self.reconciliation
                 .spawn(async move { catalog.reconcile().await });
+        }
+    }
+
+    fn send_marks(&mut self, peer: NodeId) {
+        if let Some(marks) = self.catalog.take_due_marks(peer) {
+            let catalog = Arc::clone(&self.catalog);
+            self.sent_marks
+                .spawn(async move { catalog.send_marks(peer, &marks).await });
         }
     }
 
@@ -101,6 +115,7 @@ impl CatalogExchange {
         for tasks in [
             &mut self.fetches,
             &mut self.requests,
+            &mut self.sent_marks,
             &mut self.reconciliation,
         ] {
             while tasks.try_join_next().is_some() {}

@@ -34,7 +34,8 @@ pub use self::ring::{
     HandOff, HandOffStep, KeyOwner, NodeLoad, NodeState, OwnerRun, RingNode, RingStatus, SlotOwner,
 };
 pub use self::status::{
-    ClockHealth, DiskSpace, DurabilityCounts, NodeStatus, PolicyFileState, StorageHealth,
+    ClockHealth, DiskSpace, DurabilityCounts, NodeNotices, NodeStatus, PolicyFileState,
+    StorageHealth,
 };
 pub use self::traffic::{
     ActivitySample, CheckCounts, DeniedKey, DomainActivity, HotKey, HotKeys, LatencyBucket,

@@ -137,11 +137,29 @@ pub struct NodeStatus {
     #[serde(default)]
     pub vitals: NodeVitals,
 
-    /// If a power loss has quarantined limits of a minute or less, the time until the last is over.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub power_loss_quarantine_ms: Option<u64>,
+    /// What an admin should know about the node's counts and keys.
+    #[serde(default, skip_serializing_if = "NodeNotices::is_empty")]
+    pub notices: NodeNotices,
 }
 extensible!(NodeStatus);
+
+/// The part of a [`NodeStatus`] that is empty on most days.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct NodeNotices {
+    /// If a power loss has quarantined limits of a minute or less, the time until the last is over.
+    pub power_loss_quarantine_ms: Option<u64>,
+    /// The policies without a `secret_keys` setting that had stored the text of some keys when those
+    /// turned out to be credentials. Earlier logs and backups may have that text.
+    pub exposed_policies: Vec<String>,
+}
+extensible!(NodeNotices);
+
+impl NodeNotices {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
 
 impl NodeStatus {
     /// Whether the followed policy file is valid, but its change has to be forced.

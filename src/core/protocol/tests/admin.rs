@@ -6,8 +6,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::protocol::admin::{
-    AdminRequest, AdminResponse, CertKind, ClockHealth, HandOffStep, NodeState, NodeStatus,
-    PolicyFileState, StorageHealth,
+    AdminRequest, AdminResponse, CertKind, ClockHealth, HandOffStep, NodeNotices, NodeState,
+    NodeStatus, PolicyFileState, StorageHealth,
 };
 use crate::protocol::frame::{decode, decode_extensible};
 use crate::protocol::member_status::{
@@ -61,7 +61,10 @@ fn decode_status(fields: &[u8]) -> Option<NodeStatus> {
 fn an_unknown_field_of_a_status_is_ignored() {
     // A newer node writes every field that precedes its own.
     let full = NodeStatus {
-        power_loss_quarantine_ms: Some(1000),
+        notices: NodeNotices {
+            power_loss_quarantine_ms: Some(1000),
+            ..NodeNotices::default()
+        },
         ..status()
     };
     let fields = [fields_of(&full), encode(&Some("unknown"))].concat();

@@ -53,7 +53,7 @@ impl NodeStatusOutput {
         };
 
         let quarantine = match (status.quarantine_ms, status.quarantined_keys) {
-            (None, 0) => match status.power_loss_quarantine_ms.map(duration) {
+            (None, 0) => match status.notices.power_loss_quarantine_ms.map(duration) {
                 None => "none".to_owned(),
                 Some(left) => red(&format!(
                     "limits of a minute or less, for up to {left}, after a power loss"

@@ -20,7 +20,7 @@ use ratelimit_core::types::{KeyHash, RawKeyHash, Slot};
 
 use crate::clock::boot_now_ms;
 use crate::escrow::Terms;
-use crate::policy::credentials::CredentialPolicies;
+use crate::policy::credentials::{CredentialMarks, CredentialPolicies};
 use crate::response::{CommitBarrier, FailsOpen};
 use crate::telemetry::metrics::{PolicyCounters, PolicyMetrics};
 
@@ -28,7 +28,7 @@ use crate::telemetry::metrics::{PolicyCounters, PolicyMetrics};
 pub const INLINE_POLICIES_LABEL: &str = "(inline)";
 
 /// A policy that is ready for checks.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct ActivePolicy {
     pub(crate) name: String,
     /// Hash of the name, which is mixed into state IDs.
@@ -43,7 +43,7 @@ pub struct ActivePolicy {
     pub(crate) has_concurrency_limit: bool,
     /// `None` unless its checks may be answered from memory.
     pub(crate) terms: Option<Terms>,
-    /// Whether `secret_keys` is on only because an Envoy rule counts credentials.
+    /// Whether `secret_keys` is on only because of a mark, or an Envoy rule that counts credentials.
     pub(crate) is_secret_by_default: bool,
     /// All inline policies share one set of counters.
     pub(crate) counters: Arc<PolicyCounters>,
@@ -74,11 +74,6 @@ impl ActivePolicy {
             exact,
             exact_keys,
         }
-    }
-
-    /// Its name, without the namespace of an inline policy.
-    pub(crate) fn configured_name(&self) -> &str {
-        Namespace::split(&self.name).map_or(&self.name, |(_, name)| name)
     }
 
     /// Like [`Self::limits_for`], but cannot find the file override of a range or a prefix.
@@ -143,7 +138,7 @@ impl ActivePolicy {
 }
 
 /// A snapshot of the configured policies.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 #[expect(
     clippy::struct_excessive_bools,
     reason = "independent facts about the policies"
@@ -158,8 +153,8 @@ pub struct PolicySnapshot {
     has_tolerance: bool,
     /// Whether any Envoy rule names a policy whose keys are all secret.
     has_secret_descriptors: bool,
-    /// Whether the cluster may have newer policies.
-    is_stale: AtomicBool,
+    /// Whether the cluster may have newer policies. A new mark does not change that.
+    is_stale: Arc<AtomicBool>,
 }
 
 impl PolicySnapshot {
@@ -183,16 +178,8 @@ impl PolicySnapshot {
     }
 
     /// Whether the text of a command's `key` must be hidden under `policy`, which need not exist.
-    pub(crate) fn is_secret(
-        &self,
-        policy: &PolicyRef<'_>,
-        key: &str,
-        credential_policies: &CredentialPolicies,
-    ) -> bool {
-        let hides_keys = |namespace, name: &str| {
-            let setting = self.secret_keys(namespace, name);
-            setting.unwrap_or_else(|| credential_policies.contains(name))
-        };
+    pub(crate) fn is_secret(&self, policy: &PolicyRef<'_>, key: &str) -> bool {
+        let hides_keys = |namespace, name: &str| self.secret_keys(namespace, name) == Some(true);
         let has_secret_keys = match *policy {
             PolicyRef::Inline {
                 namespace, name, ..
@@ -206,6 +193,24 @@ impl PolicySnapshot {
             },
         };
         has_secret_keys && !is_address(key)
+    }
+
+    /// Turns on `secret_keys` in the policies that count credentials, and lack that setting.
+    fn hide_credentials(&mut self, marks: &CredentialMarks) {
+        let in_rules: BTreeSet<&str> = counting_rules(&self.descriptors)
+            .filter_map(|(policy, rule)| rule.counts_credentials().then_some(policy))
+            .collect();
+        for (name, active) in &mut self.by_name {
+            let has_credentials = in_rules.contains(name.as_str()) || marks.secret.contains(name);
+            if has_credentials && active.policy.secret_keys.is_none() {
+                let active = Arc::make_mut(active);
+                active.policy.secret_keys = Some(true);
+                active.is_secret_by_default = true;
+            }
+        }
+        let has_secret_descriptors = counting_rules(&self.descriptors)
+            .any(|(policy, _)| self.secret_keys(None, policy) == Some(true));
+        self.has_secret_descriptors = has_secret_descriptors;
     }
 
     pub fn set_stale(&self, is_stale: bool) {
@@ -338,19 +343,12 @@ impl PolicyRegistry {
     }
 
     /// Replaces the configured policies.
-    pub(crate) fn replace(&self, set: &PolicySet) {
+    pub(crate) fn replace(&self, set: &PolicySet, credentials: &CredentialPolicies) {
         let held = self.held_tolerances.lock();
         let previous = self.current();
-        let with_credentials: BTreeSet<&str> = counting_rules(set)
-            .filter_map(|(policy, rule)| rule.counts_credentials().then_some(policy))
-            .collect();
         let mut by_name = BTreeMap::new();
         for (name, policy) in &set.policies {
             let mut active = ActivePolicy::new(name, policy.clone(), false, &self.hasher);
-            if policy.secret_keys.is_none() && with_credentials.contains(name.as_str()) {
-                active.policy.secret_keys = Some(true);
-                active.is_secret_by_default = true;
-            }
             if let Some(old) = previous.by_name.get(name) {
                 active.counters = Arc::clone(&old.counters);
                 if old.policy.shadow_limits == policy.shadow_limits
@@ -362,22 +360,29 @@ impl PolicyRegistry {
             active.counters.held_tolerance.set(held.get(name).copied());
             by_name.insert(name.clone(), Arc::new(active));
         }
-        let is_secret = |active: &Arc<ActivePolicy>| active.policy.secret_keys == Some(true);
-        let has_secret_descriptors =
-            counting_rules(set).any(|(policy, _)| by_name.get(policy).is_some_and(is_secret));
-        self.current.store(Arc::new(PolicySnapshot {
+        let mut snapshot = PolicySnapshot {
             has_shadow_limits: by_name
                 .values()
                 .any(|policy| policy.trial_started_ms.is_some()),
             has_tolerance: by_name.values().any(|policy| policy.terms.is_some()),
-            has_secret_descriptors,
+            has_secret_descriptors: false,
             by_name,
             max_policies: set.max_policies,
             allow_inline_limits: set.allow_inline_limits,
             max_inline_pause: set.max_inline_pause,
             descriptors: Arc::new(set.descriptors.clone()),
-            is_stale: AtomicBool::new(false),
-        }));
+            is_stale: Arc::default(),
+        };
+        snapshot.hide_credentials(&credentials.marks());
+        self.current.store(Arc::new(snapshot));
+    }
+
+    /// Makes the keys of the marked policies secret.
+    pub(crate) fn apply_marks(&self, credentials: &CredentialPolicies) {
+        let _guard = self.held_tolerances.lock();
+        let mut snapshot = PolicySnapshot::clone(&self.current());
+        snapshot.hide_credentials(&credentials.marks());
+        self.current.store(Arc::new(snapshot));
     }
 
     /// Creates an inline policy. It is not registered, so no request can find it by name.
@@ -406,8 +411,8 @@ impl PolicyRegistry {
 }
 
 /// The Envoy rules that name a policy, each with that name.
-fn counting_rules(set: &PolicySet) -> impl Iterator<Item = (&str, &DescriptorRule)> {
-    let domains = set.descriptors.domains();
+fn counting_rules(descriptors: &DescriptorRules) -> impl Iterator<Item = (&str, &DescriptorRule)> {
+    let domains = descriptors.domains();
     let rules = domains.flat_map(|(_, domain)| domain.rules());
     rules.filter_map(|rule| match &rule.action {
         RuleAction::Limit { policy, .. } => Some((policy.as_str(), rule)),
