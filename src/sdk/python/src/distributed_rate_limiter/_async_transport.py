@@ -4,9 +4,10 @@ import asyncio
 import socket
 import time
 from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from time import monotonic
+from typing import SupportsIndex
 
 from ._batch import WATCH_INTERVAL, Attempt, Batcher, halfway_to, merge, split
 from ._connection_limit import MAX_CONNECTIONS, ConnectionLimits, Slot
@@ -22,10 +23,20 @@ from ._keepalive import enable_keepalive
 from ._operation import Operation, Reply, Turn, abandon
 from ._resolver import Address, AddressOrder, Peer, resolve
 
-type _Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter, Peer]
+type _Connection = tuple[_Reader, asyncio.StreamWriter, Peer]
 
 MIN_GRACE = 0.002
 MAX_GRACE = 0.25
+
+
+class _Reader(asyncio.StreamReader):
+    """Notices what a proxy sends on an idle connection, such as a 408 before it closes it."""
+
+    has_news = False
+
+    def feed_data(self, data: Iterable[SupportsIndex]) -> None:
+        self.has_news = True
+        super().feed_data(data)
 
 
 class _GraceTimer:
@@ -145,6 +156,7 @@ class AsyncTransport:
                 self._close_idle(endpoint)
 
     async def _keep_idle(self, endpoint: Endpoint, connection: _Connection) -> None:
+        connection[0].has_news = False
         self._idle[endpoint].append((connection, time.time()))
         if not self._disconnector:
             self._disconnector = self._disconnect_when_closed()
@@ -268,16 +280,18 @@ class AsyncTransport:
         tls = endpoint.tls_context()
         addresses = await asyncio.wrap_future(resolve(endpoint.host, endpoint.port))
         connection, peer = await self._connect_to_any(endpoint.address_order, addresses, deadline)
+        reader = _Reader()
         try:
-            reader, writer = await asyncio.open_connection(
+            transport, protocol = await self.loop.create_connection(
+                lambda: asyncio.StreamReaderProtocol(reader),
                 sock=connection,
                 ssl=tls,
-                server_hostname=endpoint.host if tls else None,
+                server_hostname=endpoint.server_name if tls else None,
             )
         except BaseException:
             endpoint.address_order.leave(peer)
             raise
-        return reader, writer, peer
+        return reader, asyncio.StreamWriter(transport, protocol, reader, self.loop), peer
 
     async def _connect_to_any(
         self, order: AddressOrder, addresses: list[Address], deadline: float
@@ -317,7 +331,7 @@ class AsyncTransport:
             (reader, writer, peer), idle_since = idle.pop()
             is_recent = 0 <= time.time() - idle_since < max_idle_time
             has_ended = reader.at_eof() or reader.exception() or writer.is_closing()
-            if is_recent and not has_ended:
+            if is_recent and not has_ended and not reader.has_news:
                 return reader, writer, peer
             writer.transport.abort()
         return None

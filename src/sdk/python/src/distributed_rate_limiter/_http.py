@@ -31,6 +31,7 @@ MAX_WAIT = 86_400.0
 JSON = "Content-Type: application/json\r\n"
 OUTAGE = re.compile(rb'"source":"degraded"|"status":50[34]')
 """Finds a degraded decision or an outage's error, also in a batch. Quotes in a key are escaped."""
+INTERIM_RESPONSE = re.compile(rb"HTTP/1\.\d 1\d\d.*?\r\n\r\n", re.DOTALL)
 
 Tls: TypeAlias = ssl.SSLContext | Callable[[], ssl.SSLContext] | None
 
@@ -143,6 +144,7 @@ class Endpoint:
         secure = parts.scheme == "https"
         self.url = url
         self.host = parts.hostname
+        self.server_name = self.host.removesuffix(".")  # Names in TLS have no final dot (RFC 6066).
         self.port = parts.port or (443 if secure else 80)
         self._tls = (tls or ssl.create_default_context()) if secure else None
         self.address_order = AddressOrder()
@@ -222,6 +224,9 @@ class ResponseParser:
         return None
 
     def _parse_head(self) -> Response | None:
+        # A proxy may send "100 Continue" or "103 Early Hints" before the response.
+        while interim := INTERIM_RESPONSE.match(self._buffer):
+            self._buffer = self._buffer[interim.end() :]
         head, complete, rest = self._buffer.partition(b"\r\n\r\n")
 
         # Reject another protocol by its first bytes, even if fewer than seven have arrived.
@@ -236,7 +241,8 @@ class ResponseParser:
         for line in lines:
             name, _, value = line.partition(":")
             headers[name.lower()] = value.strip()
-        closes = status_line.startswith("HTTP/1.0") or "close" in headers.get("connection", "")
+        connection = headers.get("connection", "").lower()
+        closes = status_line.startswith("HTTP/1.0") or "close" in connection
         return Response(int(status_line[9:12]), None, b"", headers, not closes)
 
     def _parse_body(self, response: Response, at_eof: bool) -> bool:

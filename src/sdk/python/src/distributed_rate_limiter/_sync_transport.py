@@ -214,7 +214,7 @@ def _connect(endpoint: Endpoint, deadline: float) -> _Connection:
         enable_keepalive(connection)
         if tls:
             connection.settimeout(_time_left(deadline))
-            return tls.wrap_socket(connection, server_hostname=endpoint.host), peer
+            return tls.wrap_socket(connection, server_hostname=endpoint.server_name), peer
         return connection, peer
     except BaseException:
         endpoint.address_order.leave(peer)
