@@ -209,6 +209,14 @@ def test_on_unavailable_decides_in_an_outage(store: Store, mode: str) -> None:
     assert not limiter.hit(FIVE, "alice", cost=6)
 
 
+def test_the_addresses_of_an_ipv6_network_are_one_client(store: Store) -> None:
+    limiter = blocking(store)
+    answers = [limiter.hit(FIVE, f"2001:db8::{host}", "/login") for host in range(6)]
+    assert answers == [True] * 5 + [False]
+    assert limiter.hit(FIVE, "2001:db8:0:1::1", "/login")
+    assert all(limiter.hit(FIVE, f"42::{user}") for user in range(6))
+
+
 def test_a_bare_uri_reads_the_environment(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RATELIMIT_ENDPOINTS", store.uri.replace("drl", "http"))
     store.uri = "drl://"

@@ -188,6 +188,16 @@ def test_neither_a_forged_header_nor_a_port_makes_a_new_client(
     assert [answer.admitted for answer in answers] == [True, False, False]
 
 
+@pytest.mark.parametrize("name", ["AnonRateThrottle", "UserRateThrottle", "ScopedRateThrottle"])
+def test_the_addresses_of_an_ipv6_network_are_one_client(store: Store, name: str) -> None:
+    base = getattr(configure(store, NUM_PROXIES=1), name)
+    send = serve([type("Throttle", (base,), {"get_rate": lambda _: "1/hour"})])
+    same = ["2001:db8::1", "2001:DB8:0:0:f::2", "[2001:db8::3]:4711"]
+    others = ["2001:db8:0:1::1", "::ffff:192.0.2.1", "::ffff:192.0.2.2"]
+    assert [send(Call(forwarded_for=each)).admitted for each in same] == [True, False, False]
+    assert all(send(Call(forwarded_for=each)).admitted for each in others)
+
+
 @pytest.mark.parametrize(("mode", "status"), [("raise", 503), ("deny", 503), ("allow", 200)])
 def test_an_outage_is_not_a_denial(store: Store, mode: str, status: int) -> None:
     send = serve([configure(store.unreachable(), mode).UserRateThrottle])

@@ -36,7 +36,7 @@ from rest_framework import throttling
 from rest_framework.exceptions import APIException, Throttled
 from rest_framework.settings import api_settings
 
-from ._address import without_port
+from ._address import grouped, without_port
 from ._errors import UnavailableError
 from ._hosts import node_key, sliding_window
 from ._middleware import Limiter, Rule, Verdict, evaluate, validate_setup
@@ -163,10 +163,13 @@ class SimpleRateThrottle(throttling.SimpleRateThrottle):  # type: ignore[misc]
         return allowed
 
     def get_ident(self, request: Any) -> str:
-        """Returns the caller's address, from `X-Forwarded-For` only if `NUM_PROXIES` is set."""
+        """Returns the caller's address, from `X-Forwarded-For` only if `NUM_PROXIES` is set.
+
+        For an IPv6 address, it returns the /64 network.
+        """
         if api_settings.NUM_PROXIES is None and "HTTP_X_FORWARDED_FOR" in request.META:
             _warn_of_ignored_header()
-        return without_port(_client_address(request, super().get_ident))
+        return grouped(without_port(_client_address(request, super().get_ident)))
 
     def throttle_success(self) -> bool:
         """Is called for each request that is within the limit, and returns true to allow it."""

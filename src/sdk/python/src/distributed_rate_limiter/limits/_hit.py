@@ -8,6 +8,7 @@ from math import ceil
 from limits.errors import ConfigurationError
 from limits.limits import GRANULARITIES
 
+from .._address import grouped
 from .._errors import RateLimiterError, may_fail_open
 from .._hosts import clamp_permits, node_key, sliding_window
 from .._report import logger
@@ -44,7 +45,9 @@ class Hit:
         self._can_fit = self._cost is not None and self._cost <= self.limit
         cost = self._cost if self._cost and self._can_fit else 0
         inline_limit = sliding_window(max(self.limit, 1), self._expiry)
-        self.check = Check(POLICY, node_key(f"{prefix}:{key}"), clamp_permits(cost), inline_limit)
+        # The package joins a key's parts with slashes, and one is often the caller's address.
+        counted = f"{prefix}:" + "/".join(map(grouped, key.split("/")))
+        self.check = Check(POLICY, node_key(counted), clamp_permits(cost), inline_limit)
 
     def decided(self, decision: Decision) -> Window:
         allowed = decision.allowed and self._can_fit
