@@ -7,7 +7,7 @@ import math
 import socket
 from dataclasses import dataclass
 from functools import partial
-from http import HTTPStatus
+from http.client import responses
 from urllib.parse import parse_qs, urlsplit
 
 HANG_TIMEOUT_S = 60
@@ -45,7 +45,7 @@ class Message:
 
     @classmethod
     def response(cls, status, text, content_type="application/json"):
-        start_line = f"HTTP/1.1 {status} {HTTPStatus(status).phrase}"
+        start_line = f"HTTP/1.1 {status} {responses.get(status, 'Unknown')}"
         return cls(start_line, {"content-type": content_type}, text.encode())
 
     @classmethod

@@ -11,6 +11,7 @@ import (
 	"net"
 	"net/http"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -318,6 +319,10 @@ func (e *endpoint) networkError(attempt context.Context, err error, wasSent bool
 	}
 }
 
+// proxyFailures are the statuses with which a proxy reports that no node has answered. Those from 520
+// are Cloudflare's. Its 525 and 526 are failures of TLS, which are no outage.
+var proxyFailures = []int{408, 502, 503, 504, 520, 521, 522, 523, 524, 530}
+
 // failure returns the error that r stands for as the response to req, if any.
 func (r *response) failure(req request) *Error {
 	isSuccess := r.status/100 == 2 && req.noContent == (r.status == http.StatusNoContent)
@@ -333,7 +338,7 @@ func (r *response) failure(req request) *Error {
 		return nil
 	case isFromNode:
 		failure = p.toError()
-	case r.status >= http.StatusBadGateway && r.status <= http.StatusGatewayTimeout:
+	case slices.Contains(proxyFailures, r.status):
 		// Even a 503 may have been counted: Envoy sends it when the node resets the connection.
 		detail := fmt.Sprintf("a proxy at %s could not reach a node (status %d)", r.endpoint, r.status)
 		failure = transportError("unreachable", detail, true)

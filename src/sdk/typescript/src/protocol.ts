@@ -38,8 +38,11 @@ const MAX_BODY_BYTES = 64 * 1024;
 const MAX_URL_BYTES = 32 * 1024;
 /** The outages that say nothing about a key's counts. Any other one fails closed. */
 const MAY_FAIL_OPEN = ["unavailable", "overloaded", "deadline-exceeded", "body-timeout"];
-/** In a Worker, `fetch` reports a server that is down with Cloudflare's own statuses from 520. */
-const PROXY_FAILURES = [502, 503, 504, 520, 521, 522, 523, 524];
+/**
+ * Those from 520 are Cloudflare's, which `fetch` in a Worker also gives for a server that is down.
+ * Its 525 and 526 are failures of TLS, which are no outage.
+ */
+const PROXY_FAILURES = [408, 502, 503, 504, 520, 521, 522, 523, 524, 530];
 
 type Json = Record<string, unknown>;
 

@@ -411,6 +411,23 @@ for (const [reason, requests] of [
   });
 }
 
+test("a runtime's fetch is given nothing that it would resend by itself", async (t) => {
+  const requests: RequestInit[] = [];
+  const fetch = async (_url: unknown, init: RequestInit = {}) => {
+    requests.push(init);
+    return new Response(null, { status: 204 });
+  };
+  const { client } = stub(t, () => assert.fail(), { fetch });
+  await client.reset("p", "k");
+  assert.equal(requests[0]?.keepalive, false, "Bun resends a DELETE on a pooled connection");
+
+  Reflect.set(globalThis, "Deno", {});
+  t.after(() => Reflect.deleteProperty(globalThis, "Deno"));
+  await assert.rejects(client.charge("p", "k"), { code: "protocol-error" });
+  assert.ok(requests[1]?.body instanceof ReadableStream, "Deno resends any other body");
+  assert.match(await new Response(requests[1].body).text(), /"key":"k"/);
+});
+
 for (const [reason, code] of [
   ["invalid peer certificate: UnknownIssuer", "tls-failed"],
   ["received corrupt message of type InvalidContentType", "protocol-error"],

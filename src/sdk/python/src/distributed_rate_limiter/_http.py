@@ -31,6 +31,8 @@ MAX_WAIT = 86_400.0
 JSON = "Content-Type: application/json\r\n"
 OUTAGE = re.compile(rb'"source":"degraded"|"status":50[34]')
 """Finds a degraded decision or an outage's error, also in a batch. Quotes in a key are escaped."""
+PROXY_FAILURES = (408, 502, 503, 504, 520, 521, 522, 523, 524, 530)
+"""Those from 520 are Cloudflare's. Its 525 and 526 are failures of TLS, which are no outage."""
 INTERIM_RESPONSE = re.compile(rb"HTTP/1\.\d 1\d\d.*?\r\n\r\n", re.DOTALL)
 
 Tls: TypeAlias = ssl.SSLContext | Callable[[], ssl.SSLContext] | None
@@ -129,7 +131,7 @@ class Response:
     def raise_for_gateway_error(self) -> None:
         """Raises `AttemptFailed` if this is a proxy's report that no node has answered it."""
         is_problem = isinstance(self.json, dict) and "may_have_counted" in self.json
-        if self.status in (502, 503, 504) and not is_problem:
+        if self.status in PROXY_FAILURES and not is_problem:
             cause = ConnectionError(f"a proxy answered {self.status}")
             raise AttemptFailed(cause, sent=True, retry_after=self.retry_after)
 
