@@ -27,9 +27,9 @@ jobs:
       # One sets a CPU quota, which needs the controllers of the host's root cgroup.
       options: --privileged --init --cgroupns=host
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       # Caches the dependencies and their builds. The slow jobs use the same ones.
       - uses: Swatinem/rust-cache@v2
         with:
@@ -44,9 +44,9 @@ jobs:
     timeout-minutes: 90
     container: *container
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: .ci/run --quick
       # As a newcomer runs it: in one process for each crate.
       - run: cargo test --locked
@@ -58,7 +58,7 @@ jobs:
     runs-on: macos-latest
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
       - run: tools/dev demo
       - name: Send a check over HTTP and over QUIC
@@ -80,9 +80,9 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: tools/internal/install-tool osv-scanner
       - name: Look up the dependencies for Rust, npm, Python and Go
         run: |
@@ -101,12 +101,12 @@ jobs:
     timeout-minutes: 150
     container: *container
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         # The stage `upgrade` builds an earlier commit.
         with: {persist-credentials: false, fetch-depth: 0}
       # In the container, the checkout belongs to another user.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - uses: Swatinem/rust-cache@v2
         with:
           shared-key: tests
@@ -114,13 +114,13 @@ jobs:
       - run: .ci/run --slow ${{ matrix.stage }}
       - name: Keep the inputs that failed
         if: failure() && matrix.stage == 'fuzz'
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: fuzz-failures
           path: target/fuzz/*-*
       - name: Keep the samples, the application's record and the logs
         if: always() && matrix.stage == 'soak'
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: soak
           path: |

@@ -20,16 +20,16 @@ jobs:
       contents: read
       pages: read
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
-      - uses: mamba-org/setup-micromamba@v2
-      - uses: actions/configure-pages@v5
+      - uses: mamba-org/setup-micromamba@v3
+      - uses: actions/configure-pages@v6
         id: pages
       - run: tools/build-manual
         env:
           MANUAL_URL: ${{ steps.pages.outputs.base_url }}
           MDBOOK_OUTPUT__HTML__SITE_URL: ${{ steps.pages.outputs.base_path }}/
-      - uses: actions/upload-pages-artifact@v3
+      - uses: actions/upload-pages-artifact@v5
         with:
           path: target/manual
 
@@ -44,5 +44,5 @@ jobs:
       name: github-pages
       url: ${{ steps.deployment.outputs.page_url }}
     steps:
-      - uses: actions/deploy-pages@v4
+      - uses: actions/deploy-pages@v5
         id: deployment

@@ -21,7 +21,7 @@ jobs:
     outputs:
       version: ${{ steps.read.outputs.version }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
       - id: read
         name: Compare the tag with Cargo.toml
@@ -46,23 +46,23 @@ jobs:
       image: rust:1.100.1-bookworm
       options: --privileged --init --cgroupns=host
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: .ci/run --slow release
 
   sdks:
     needs: version
     runs-on: ubuntu-24.04
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with: {python-version: "3.15"}
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         with: {node-version: 26}
       - run: tools/release python-sdk typescript-sdk
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: sdks
           path: target/packages
@@ -77,15 +77,15 @@ jobs:
     # This system's glibc determines where the binaries run.
     container: rust:1.100.1-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: apt-get update && apt-get install -y --no-install-recommends jq patchelf python3-venv
       - run: tools/release tarball deb wheel
         env:
           DEBFULLNAME: ${{ vars.DEBFULLNAME }}
           DEBEMAIL: ${{ vars.DEBEMAIL }}
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: sdks
           path: target/sdks
@@ -106,7 +106,7 @@ jobs:
             --output "spdx-json=target/packages/ratelimit-$VERSION-linux-$(uname -m).spdx.json"
         env:
           VERSION: ${{ needs.version.outputs.version }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: server-${{ runner.arch }}
           path: target/packages
@@ -121,9 +121,9 @@ jobs:
     env:
       VERSION: ${{ needs.version.outputs.version }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: {persist-credentials: false}
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: server-${{ runner.arch }}
           path: target/packages
@@ -134,14 +134,14 @@ jobs:
           trap 'docker logs node' EXIT
           curl --fail --retry 60 --retry-delay 1 --retry-all-errors http://127.0.0.1:7480/readyz
       - run: docker save "ratelimit:$VERSION" | gzip >"image-$VERSION-linux-$(uname -m).tar.gz"
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       # The tarball's SBOM lists the crates and the libraries that the image gets from it.
       - name: Write the SBOM of the image's Debian packages
         run: |
           tools/internal/install-tool syft
           target/tools/bin/syft "docker:ratelimit:$VERSION" \
             --output "spdx-json=image-$VERSION-linux-$(uname -m).spdx.json"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: image-${{ runner.arch }}
           path: image-*
@@ -155,7 +155,7 @@ jobs:
       contents: write
       id-token: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           merge-multiple: true
       - name: List the checksums of all jobs' files
@@ -163,7 +163,7 @@ jobs:
           rm SHA256SUMS
           files=(*)
           sha256sum "${files[@]}" >SHA256SUMS
-      - uses: actions/attest-build-provenance@v3
+      - uses: actions/attest-build-provenance@v4
         with:
           subject-checksums: SHA256SUMS
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --generate-notes ./*
