@@ -10,7 +10,7 @@ test("the tabs do what the guides say", async () => {
 
   const project = {
     extends: "../../tsconfig.json",
-    compilerOptions: { rootDir: ".", outDir: "out", declaration: false },
+    compilerOptions: { rootDir: ".", outDir: "out", declaration: false, types: ["node"] },
     include: ["*.ts"],
   };
   await writeFile(`${directory}/tsconfig.json`, JSON.stringify(project));

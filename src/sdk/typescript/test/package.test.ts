@@ -207,6 +207,12 @@ test("installed as the first page says", async (t) => {
   });
 });
 
+// TypeDoc and openapi-typescript need the package `typescript` in version 5, which also has a `tsc`.
+test("the package is compiled with TypeScript 7", async () => {
+  const { stdout } = await run(`${PACKAGE}/node_modules/.bin/tsc`, ["--version"]);
+  assert.match(stdout, /^Version 7\./);
+});
+
 test("both formats have the same exports, and recognise each other's errors", async () => {
   for (const subpath of Object.keys(require("../package.json").exports)) {
     const name = join("distributed-rate-limiter", subpath);

@@ -55,7 +55,7 @@ const STATES = {
  * a stored token has been tried, and `probe` on the probe listener, which has no API for keys.
  */
 let role = "unknown";
-/** When the numbers on the page were received, or `null` if there are none. */
+/** @type {number | null} When the numbers on the page were received, if there are any. */
 let updatedAt = null;
 /** Whether the node refused to show the cluster without a token. */
 let isLocked = false;

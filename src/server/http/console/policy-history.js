@@ -12,7 +12,10 @@ const MAX_LINES = 100;
 const MAX_NAMES = 5;
 
 let role = "unknown";
-/** What is shown: `{ policy, etag, isRefused }`, where `etag` is that of the newest version. */
+/**
+ * What is shown. `etag` is that of the newest version.
+ * @type {{ policy: string, etag?: string | null, isRefused?: boolean } | null}
+ */
 let current = null;
 const guard = new StaleGuard();
 /** The settings of each kept version by its ETag. A version never changes, so it is read once. */
