@@ -344,6 +344,25 @@ class SpendingCapTests:
             for index, call in served:
                 group.create_task(check(f"single-{index}", *call))
 
+    async def what_litellm_adds_to_a_request_is_accepted(self):
+        # The team has logging of its own. LiteLLM adds these fields for some keys and callers.
+        fields = {"disable_fallbacks": True, "drop_params": True}
+        for request in [chat("logged", "short", {}), chat("logged", "short", fields)]:
+            response = await fetch(self._gateway_url, request)
+            expect(response.status == 200, f"got {response.body}")
+
+    async def hits_of_litellms_cache_count_nothing(self):
+        async def hit(team, fields):
+            before = len(self._provider.ledger[team])
+            status = await self._call(team, "short", {**fields, "cache": {"use-cache": True}})
+            expect(status == 200, f"got {status}")
+            expect(len(self._provider.ledger[team]) == before, "the answer was not cached")
+
+        for team, fields in [("repeats", {}), ("repeats-stream", STREAM)]:
+            await eventually(hit, team, fields)
+            counted = await eventually(self._settled_usage, team)
+            self._expect_bill(team, counted, counted)
+
     async def free_requests_pass_without_a_budget(self):
         self._set_budget("free", 1)
         for path in [*FREE_PATHS, "/responses/input_tokens"]:
@@ -566,13 +585,17 @@ async def main(arguments):
                 tests.free_requests_pass_without_a_budget,
                 tests.stopped_second_turns_count_little,
             ]
+            only_litellm = [
+                tests.what_litellm_adds_to_a_request_is_accepted,
+                tests.hits_of_litellms_cache_count_nothing,
+            ]
             for test in [
                 tests.ordinary_requests_get_the_same_answer,
                 tests.unbounded_requests_are_not_sent,
                 tests.a_crowd_stays_within_the_cap,
                 tests.charging_afterwards_overshoots,
                 tests.each_call_counts_what_the_table_says,
-                *([] if is_litellm else beyond_chat),
+                *(only_litellm if is_litellm else beyond_chat),
                 tests.the_bill_comes_within_one_estimate_of_the_cap,
                 tests.the_bill_comes_near_the_cap_under_each_accounting,
                 tests.the_cap_holds_while_the_owner_is_killed,

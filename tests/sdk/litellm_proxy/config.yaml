@@ -26,5 +26,9 @@ router_settings:
 litellm_settings:
   num_retries: 2
   callbacks: [plugins.hook, plugins.guardrail]
+  cache: true
+  cache_params: {type: local, mode: default_off}
+  default_team_settings:
+    - {team_id: logged, success_callback: [], turn_off_message_logging: true}
 general_settings:
   custom_auth: plugins.authenticate

@@ -22,6 +22,7 @@ from fastapi import HTTPException
 from litellm.integrations.custom_logger import CustomLogger
 from litellm.proxy import proxy_server
 from litellm.proxy.common_request_processing import ttft_keepalive_interval
+from litellm.proxy.litellm_pre_call_utils import key_and_team_logging_fields
 
 from distributed_rate_limiter import AsyncClient, AsyncReservation, RateLimiterError
 
@@ -32,7 +33,11 @@ litellm.disable_token_counter = True
 PROXY_FIELDS = {
     "_litellm_stream_usage_injected",
     "_litellm_strip_stream_usage",
+    "allowed_model_region",
+    "cache",
     "client_side_timeout",
+    "disable_fallbacks",
+    "drop_params",
     "litellm_call_id",
     "litellm_logging_obj",
     "litellm_session_id",
@@ -56,7 +61,13 @@ class Attempt:
     call: Call
     deployed_models: set[str]
     is_sent: bool = False
+    is_cached: bool = False
     provider_chunks: Sequence[Any] = ()
+
+    def read_response(self, response: Any) -> None:
+        """An answer from LiteLLM's cache costs nothing, but reports the usage of the original."""
+        self.is_cached = getattr(response, "_hidden_params", {}).get("cache_hit") is True
+        self.provider_chunks = getattr(response, "chunks", ())
 
     def read_stream(self) -> None:
         """Reads the usage last, because LiteLLM can move a `finish_reason` behind it."""
@@ -68,7 +79,7 @@ class Attempt:
 
     async def settle(self) -> None:
         with suppress(RateLimiterError):  # The answer is paid for, so do not lose it.
-            await self.reservation.settle(self.call.cost)
+            await self.reservation.settle(0 if self.is_cached else self.call.cost)
 
 
 current_attempt: ContextVar[Attempt] = ContextVar("current_attempt")
@@ -91,7 +102,9 @@ class BudgetHook(CustomLogger):
             require(not pings, "unset sse_keepalive_ping_interval_seconds and keepalive_seconds")
             deployments = proxy_server.llm_router.get_model_list(data["model"]) or []
             deployed_models = {each["litellm_params"]["model"] for each in deployments}
-            call = self._make_call(data, deployed_models)
+            logging = key_and_team_logging_fields(user_api_key_dict, proxy_server.proxy_config)
+            body = {name: data[name] for name in data.keys() - PROXY_FIELDS - logging.keys()}
+            call = self._make_call(body, deployed_models)
             call.estimate()
             reservation = await self._limiter.reserve(POLICY, team, cost=call.cost)
             require_counted(reservation.result)
@@ -102,6 +115,7 @@ class BudgetHook(CustomLogger):
         current_attempt.set(Attempt(reservation, call, deployed_models))
         data.update(call.body, model=data["model"])
         data.update(num_retries=0, max_retries=0, disable_fallbacks=True)
+        data.pop("drop_params", None)  # With it, a caller could have the answer's maximum dropped.
         return data
 
     async def async_pre_call_deployment_hook(self, kwargs: Any, call_type: Any) -> None:
@@ -124,6 +138,7 @@ class BudgetHook(CustomLogger):
 
     async def async_post_call_success_hook(self, response: Any, **_: Any) -> None:
         if attempt := current_attempt.get(None):
+            attempt.read_response(response)
             attempt.call.read_answer(response.model_dump())
             await attempt.settle()
 
@@ -133,7 +148,7 @@ class BudgetHook(CustomLogger):
         The chunks that LiteLLM passes on end with a `finish_reason` even if the stream broke off.
         """
         if attempt := current_attempt.get(None):
-            attempt.provider_chunks = getattr(response, "chunks", ())
+            attempt.read_response(response)
 
     async def async_post_call_streaming_iterator_hook(
         self, response: Any, **_: Any
@@ -154,12 +169,11 @@ class BudgetHook(CustomLogger):
             attempt.call.cost = 0
         await attempt.settle()
 
-    def _make_call(self, data: dict[str, Any], deployed_models: set[str]) -> Call:
+    def _make_call(self, body: dict[str, Any], deployed_models: set[str]) -> Call:
         """A `model_name` is only an alias, so its deployments determine the listed prices."""
-        body = {name: data[name] for name in data.keys() - PROXY_FIELDS}
         settings = self._settings
-        advice = f"add {data['model']} to the budget's models, with its prices"
-        if not any(model.is_match(data["model"]) for model in settings.models):
+        advice = f"add {body['model']} to the budget's models, with its prices"
+        if not any(model.is_match(body["model"]) for model in settings.models):
             require(len(deployed_models) == 1, advice)
             body["model"], provider, *_ = litellm.get_llm_provider(*deployed_models)
             settings = replace(settings, provider=provider)
