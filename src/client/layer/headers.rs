@@ -116,7 +116,8 @@ mod tests {
             add_quota_headers(&mut response, HeaderStyle::Ietf, ["api"], &[decision]);
             add_retry_after(response.headers_mut(), retry_after(&decision).unwrap());
             let headers = response.headers();
-            assert_eq!(headers["ratelimit"], format!("\"api\";r=0;t={expected}"));
+            let usage = format!("\"api\";r=0;t={expected};a=0;w={expected}");
+            assert_eq!(headers["ratelimit"], usage);
             assert_eq!(headers["retry-after"], expected);
         }
     }

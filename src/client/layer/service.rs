@@ -29,7 +29,7 @@ use crate::reporter::FailureLog;
 /// A tower layer that rate limits the requests of an HTTP or gRPC service (axum, tonic, hyper).
 ///
 /// An allowed request is passed to the inner service, and its response gets the headers `RateLimit`
-/// and `RateLimit-Policy` (IETF draft 10), in addition to those of other layers. Its handler
+/// and `RateLimit-Policy` (IETF draft 12), in addition to those of other layers. Its handler
 /// finds an [`Admitted`] in the request's extensions. The layer responds to other requests itself:
 ///
 /// | result | response | with [`grpc`](Self::grpc) |

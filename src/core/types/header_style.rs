@@ -7,7 +7,7 @@ use strum::{Display, IntoStaticStr, VariantArray};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Display, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum HeaderStyle {
-    /// `RateLimit-Policy` and `RateLimit`, from draft-ietf-httpapi-ratelimit-headers-10.
+    /// `RateLimit-Policy` and `RateLimit`, from draft-ietf-httpapi-ratelimit-headers-12.
     Ietf,
     /// `X-RateLimit-Limit`, `X-RateLimit-Remaining` and `X-RateLimit-Reset` (in seconds from now).
     #[strum(to_string = "x-ratelimit")]

@@ -1,7 +1,8 @@
 //! Renders the response headers that describe rate limits.
 //!
 //! The HTTP API, the Envoy service and the tower layer all use this renderer. The IETF headers
-//! follow `draft-ietf-httpapi-ratelimit-headers-10`.
+//! follow `draft-ietf-httpapi-ratelimit-headers-12`. `RateLimit` repeats its `a` and `w` as `r` and
+//! `t`, which clients of earlier drafts read. A client ignores the parameters that it does not know.
 
 use std::cmp::Reverse;
 use std::fmt::{self, Display, Write as _};
@@ -35,7 +36,7 @@ pub struct QuotaUsage {
     pub remaining: u64,
     /// The time until the whole quota is available again, for `X-RateLimit-Reset`.
     pub reset_after_ms: u64,
-    /// The time until more of the quota is available, for the `t` of `RateLimit`.
+    /// The time until more of the quota is available, for the `w` of `RateLimit`.
     pub replenish_after_ms: u64,
     /// Set if the request was denied.
     pub retry_after_ms: Option<u64>,
@@ -60,12 +61,12 @@ impl<N> Quota<N> {
 
 /// Calls `emit` with the lowercase name and the value of each header of `style`.
 ///
-/// The IETF headers list all `quotas`, but only the tightest of those that share a name. The
-/// `X-RateLimit` headers describe the tightest of all.
+/// The IETF headers list all `quotas`, but only the tightest of those whose names are equal or
+/// differ only in case. The `X-RateLimit` headers describe the tightest of all.
 ///
 /// If any quota is blocked, the usage of the others is left out, because the client cannot spend
 /// their permits.
-pub fn render_quotas<N: Display + PartialEq>(
+pub fn render_quotas<N: Display>(
     quotas: &[Quota<N>],
     style: HeaderStyle,
     mut emit: impl FnMut(&'static str, String),
@@ -92,23 +93,23 @@ pub fn render_quotas<N: Display + PartialEq>(
     }
 }
 
-/// Formats the lists of `"name";q=100;w=60` and of `"name";r=50;t=30`.
-fn ietf_values<N: Display + PartialEq>(
-    quotas: &[Quota<N>],
-) -> Result<(String, String), fmt::Error> {
+/// Formats the lists of `"name";q=100;w=60` and of `"name";r=50;t=30;a=50;w=30`.
+fn ietf_values<N: Display>(quotas: &[Quota<N>]) -> Result<(String, String), fmt::Error> {
     let mut policies = String::with_capacity(VALUE_CAPACITY);
     let mut usages = String::with_capacity(VALUE_CAPACITY);
     let separator = |list: &str| if list.is_empty() { "" } else { ", " };
     let has_block = quotas.iter().any(Quota::is_blocked);
+    let names: Vec<_> = quotas.iter().map(|quota| quota.name.to_string()).collect();
     for (index, quota) in quotas.iter().enumerate() {
+        let name = &names[index];
         // Of the quotas that share a name, list only the tightest. A tie goes to the first.
         let is_superseded = quotas.iter().enumerate().any(|(other_index, other)| {
-            other.name == quota.name && (other.slack(), other_index) < (quota.slack(), index)
+            names[other_index].eq_ignore_ascii_case(name)
+                && (other.slack(), other_index) < (quota.slack(), index)
         });
         if is_superseded {
             continue;
         }
-        let name = &quota.name;
         let permits = quota.permits.min(MAX_INTEGER);
         policies.push_str(separator(&policies));
         write!(policies, "\"{name}\";q={permits}")?;
@@ -119,10 +120,11 @@ fn ietf_values<N: Display + PartialEq>(
         }
         if let Some(usage) = quota.usage.filter(|usage| usage.is_blocked || !has_block) {
             let remaining = usage.remaining.min(MAX_INTEGER);
-            // The draft says that `Retry-After` should not be earlier than `t`.
+            // The draft says that `Retry-After` should not be earlier than `w`.
             let seconds = ceil_seconds(usage.retry_after_ms.unwrap_or(usage.replenish_after_ms));
             usages.push_str(separator(&usages));
             write!(usages, "\"{name}\";r={remaining};t={seconds}")?;
+            write!(usages, ";a={remaining};w={seconds}")?;
         }
     }
     Ok((policies, usages))
@@ -191,7 +193,7 @@ mod tests {
             render(HeaderStyle::Ietf, &[quota]),
             [
                 "ratelimit-policy: \"jobs\";q=5;qu=\"concurrent-requests\"",
-                "ratelimit: \"jobs\";r=0;t=1",
+                "ratelimit: \"jobs\";r=0;t=1;a=0;w=1",
             ]
         );
     }
@@ -203,7 +205,7 @@ mod tests {
             render(HeaderStyle::Both, &denied),
             [
                 "ratelimit-policy: \"login\";q=5;w=60",
-                "ratelimit: \"login\";r=0;t=9",
+                "ratelimit: \"login\";r=0;t=9;a=0;w=9",
                 "x-ratelimit-limit: 5",
                 "x-ratelimit-remaining: 0",
                 "x-ratelimit-reset: 60",
@@ -229,7 +231,7 @@ mod tests {
             render(HeaderStyle::Both, &quotas),
             [
                 "ratelimit-policy: \"address\";q=5;w=60, \"team\";q=5;w=60, \"user\";q=0",
-                "ratelimit: \"user\";r=0;t=2",
+                "ratelimit: \"user\";r=0;t=2;a=0;w=2",
                 "x-ratelimit-limit: 0",
                 "x-ratelimit-remaining: 0",
                 "x-ratelimit-reset: 60",
@@ -242,15 +244,15 @@ mod tests {
         let quotas = [
             quota("user", 4, None),
             quota("user", 1, None),
-            quota("user", 1, None),
-            quota("team", 0, Some(1000)),
+            quota("User", 1, None),
+            quota("TEAM", 0, Some(1000)),
             quota("team", 2, Some(7000)),
         ];
         assert_eq!(
             render(HeaderStyle::Both, &quotas),
             [
                 "ratelimit-policy: \"user\";q=5;w=60, \"team\";q=5;w=60",
-                "ratelimit: \"user\";r=1;t=6, \"team\";r=2;t=7",
+                "ratelimit: \"user\";r=1;t=6;a=1;w=6, \"team\";r=2;t=7;a=2;w=7",
                 "x-ratelimit-limit: 5",
                 "x-ratelimit-remaining: 2",
                 "x-ratelimit-reset: 60",

@@ -37,12 +37,12 @@ func TestResponseSaysWhyAndShowsOnlyUsablePermits(t *testing.T) {
 		usages   string
 		policies string
 	}{
-		{"rate", "Rate limit exceeded: 1/hour", `"address";r=\d+;t=\d+, "rate:1/hour";r=0;t=\d+`, `"rate:1/hour";q=1;w=3600, .*`},
-		{"quota", "Rate limit exceeded: 1/calendar-year", `"address";r=\d+;t=\d+, "quota";r=0;t=\d+`, `"quota";q=1;w=\d+`},
-		{"admin", "Access is blocked", `"admin";r=0;t=\d+`, `"admin";q=0`},
-		{"file", "Access is blocked", `"file";r=0;t=\d+`, `"file";q=0`},
-		{"login", "Access is blocked", `"login:[^"]+";r=0;t=\d+`, `"login:1/hour";q=1;w=3600, .*`},
-		{"paused", "Access is paused", `"paused";r=0;t=\d+`, `"paused";q=0`},
+		{"rate", "Rate limit exceeded: 1/hour", `"address";r=\d+;t=\d+;a=\d+;w=\d+, "rate:1/hour";r=0;t=\d+;a=0;w=\d+`, `"rate:1/hour";q=1;w=3600, .*`},
+		{"quota", "Rate limit exceeded: 1/calendar-year", `"address";r=\d+;t=\d+;a=\d+;w=\d+, "quota";r=0;t=\d+;a=0;w=\d+`, `"quota";q=1;w=\d+`},
+		{"admin", "Access is blocked", `"admin";r=0;t=\d+;a=0;w=\d+`, `"admin";q=0`},
+		{"file", "Access is blocked", `"file";r=0;t=\d+;a=0;w=\d+`, `"file";q=0`},
+		{"login", "Access is blocked", `"login:[^"]+";r=0;t=\d+;a=0;w=\d+`, `"login:1/hour";q=1;w=3600, .*`},
+		{"paused", "Access is paused", `"paused";r=0;t=\d+;a=0;w=\d+`, `"paused";q=0`},
 	} {
 		t.Run(c.policy, func(t *testing.T) {
 			limit := limitBy(admin, ratelimit.NewCheck("address", "192.0.2.1"), ratelimit.NewCheck(c.policy, "alice"))
@@ -112,6 +112,6 @@ func TestHandlersOwnResponsesHaveTheHeaders(t *testing.T) {
 		"own buffer":   http.TimeoutHandler(http.NotFoundHandler(), longTimeout, ""),
 	} {
 		response := call(limitBy(client, ratelimit.NewCheck("five", newKey())).Wrap(handler))
-		matches(t, name, response.Result().Header.Get("RateLimit"), `"five";r=4;t=\d+`)
+		matches(t, name, response.Result().Header.Get("RateLimit"), `"five";r=4;t=\d+;a=4;w=\d+`)
 	}
 }

@@ -90,7 +90,7 @@ func (d Decision) quotas() []quota {
 	return quotas
 }
 
-// quotas lists the limits involved, but only the tightest of those that share a name.
+// quotas lists the limits involved, but only the tightest of those that share a name in any case.
 func (r AtomicDecision) quotas() []quota {
 	// A blocked caller cannot use the permits of its other policies, so they are not shown.
 	showsOnlyBlocks := slices.ContainsFunc(r.Decisions, Decision.isBlocked)
@@ -100,7 +100,8 @@ func (r AtomicDecision) quotas() []quota {
 			if showsOnlyBlocks && !d.isBlocked() {
 				q.decision = nil
 			}
-			if i := slices.IndexFunc(quotas, func(other quota) bool { return other.Name == q.Name }); i >= 0 {
+			sharesName := func(other quota) bool { return strings.EqualFold(other.Name, q.Name) }
+			if i := slices.IndexFunc(quotas, sharesName); i >= 0 {
 				if quotas[i].compare(q) <= 0 {
 					continue
 				}
@@ -113,7 +114,7 @@ func (r AtomicDecision) quotas() []quota {
 }
 
 // SetHeaders sets the response headers that describe the decision: RateLimit-Policy, RateLimit and,
-// after a denial, Retry-After. They follow draft-ietf-httpapi-ratelimit-headers-10, and are the
+// after a denial, Retry-After. They follow draft-ietf-httpapi-ratelimit-headers-12, and are the
 // same as a node would send.
 //
 // The headers leave out unlimited keys and degraded decisions. If a key is blocked or paused,
@@ -139,7 +140,9 @@ func setIETFHeaders(header http.Header, quotas []quota) {
 			if d.isBlocked() {
 				remaining = 0
 			}
-			usages = append(usages, fmt.Sprintf("%q;r=%d;t=%s", q.Name, remaining, ceilSeconds(wait)))
+			// Clients of drafts before the twelfth read r and t.
+			const format = "%q;r=%d;t=%s;a=%[2]d;w=%[3]s"
+			usages = append(usages, fmt.Sprintf(format, q.Name, remaining, ceilSeconds(wait)))
 		}
 	}
 	if policies != nil {

@@ -73,7 +73,7 @@ func TestTwoApplicationsPassExactlyTheLimit(t *testing.T) {
 		statuses[resp.StatusCode]++
 		equal(t, "RateLimit-Policy", resp.Header.Get("RateLimit-Policy"), `"five";q=5;w=3600, "ip";q=1000;w=3600`)
 		if resp.StatusCode == http.StatusTooManyRequests {
-			want := fmt.Sprintf(`"five";r=0;t=%s, "ip";r=`, resp.Header.Get("Retry-After"))
+			want := fmt.Sprintf(`"five";r=0;t=%s;a=0;w=%[1]s, "ip";r=`, resp.Header.Get("Retry-After"))
 			if got := resp.Header.Get("RateLimit"); !strings.HasPrefix(got, want) {
 				t.Errorf("RateLimit = %s, want the prefix %s", got, want)
 			}
@@ -223,7 +223,7 @@ func (f fixedLimiter) Admit(context.Context, ...ratelimit.Check) (ratelimit.Admi
 func TestHeaderHasTheTimeUntilMorePermits(t *testing.T) {
 	emptied := fixedLimiter{Policy: "p", Allowed: true, ResetAfter: 10 * time.Minute, ReplenishAfter: 5500 * time.Millisecond}
 	app := serve(t, ratelimit.Middleware{Client: emptied, Checks: perUser})
-	equal(t, "RateLimit", get(t, app, "alice").Header.Get("RateLimit"), `"p";r=0;t=6`)
+	equal(t, "RateLimit", get(t, app, "alice").Header.Get("RateLimit"), `"p";r=0;t=6;a=0;w=6`)
 }
 
 func TestForwardedIPCountsFromTheRight(t *testing.T) {

@@ -248,7 +248,8 @@ impl RestOperation for Operation<'_> {
         )
         .header::<String>(
             "RateLimit",
-            "The permits that are left under each policy: \"name\";r=permits;t=seconds",
+            "The permits that are left under each policy: \"name\";a=permits;w=seconds. For older \
+             clients, r and t have the same values.",
         )
         .header::<i64>("X-RateLimit-Limit", "The permits of the tightest limit.")
         .header::<i64>("X-RateLimit-Remaining", "Permits remaining.")

@@ -105,9 +105,10 @@ async fn summary<B: TestBody>(service: &mut impl TestService<B>, key: Option<&st
     let header = |name: &str| {
         let value = response.headers().get(name);
         let text = value.map_or("", |value| value.to_str().unwrap());
-        let Some((prefix, seconds)) = text.rsplit_once("t=") else {
+        let Some((prefix, rest)) = text.rsplit_once("t=") else {
             return text.to_owned();
         };
+        let (seconds, _) = rest.split_once(";a=").unwrap();
         assert!((59..=62).contains(&seconds.parse().unwrap()), "{text}");
         format!("{prefix}t=_")
     };
@@ -367,7 +368,7 @@ async fn a_blocked_request_is_shown_no_permits_of_any_policy_or_layer() {
     let response = send(&mut service, &[]).await;
     assert_eq!(response.body(), "Access is blocked.");
     let usages: Vec<_> = response.headers().get_all("ratelimit").iter().collect();
-    assert_eq!(usages, ["\"user\";r=0;t=60"]);
+    assert_eq!(usages, ["\"user\";r=0;t=60;a=0;w=60"]);
 }
 
 #[tokio::test]

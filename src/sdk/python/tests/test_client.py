@@ -248,7 +248,7 @@ def test_headers_equal_those_of_a_node(client: Client, cluster: Cluster, key: st
         return [Check("two-limits", key, 2), *shared, Check("llm", key, 0), inline]
 
     def without_times(value: str | None) -> str:
-        return re.sub(r"t=\d+", "t=", value or "")
+        return re.sub(r"(;[tw]=)\d+", r"\1", value or "")
 
     body = json.dumps({"checks": [check._asdict() for check in checks(key + "-node")]})
     with closing(HTTPConnection(cluster.quic[0])) as node:
@@ -294,12 +294,12 @@ def test_the_headers_of_a_blocked_key_equal_those_of_a_node(
 
     assert ours["RateLimit-Policy"] == theirs["RateLimit-Policy"]
     for usage in (ours["RateLimit"], theirs["RateLimit"]):
-        assert re.fullmatch(r'"login";r=0;t=\d+', usage)
+        assert re.fullmatch(r'"login";r=0;t=(\d+);a=0;w=\1', usage)
 
 
 def test_the_header_tells_when_more_permits_are_available(client: Client, key: str) -> None:
     result = client.check_all([Check("inline", key, 100, "10/min burst 100")])
-    assert result.headers()["RateLimit"] in ('"inline";r=0;t=6', '"inline";r=0;t=7')
+    assert result.headers()["RateLimit"] in [f'"inline";r=0;t={s};a=0;w={s}' for s in (6, 7)]
 
 
 def test_denials_are_cached_only_on_request_and_expire(

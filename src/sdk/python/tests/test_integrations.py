@@ -53,7 +53,8 @@ def test_exactly_the_limit_passes(ports: Ports, name: str, key: str) -> None:
     remaining = []
     for response in allowed + denied:
         assert response.headers["RateLimit-Policy"] == '"five";q=5;w=3600, "load";q=1000000000;w=60'
-        remaining += re.findall(r'^"five";r=(\d);t=\d{4}, "load";r=', response.headers["RateLimit"])
+        usages = response.headers["RateLimit"]
+        remaining += re.findall(r'^"five";r=(\d);t=\d{4};a=\1;w=\d{4}, "load";r=', usages)
     assert sorted(remaining) == ["0"] * 20 + ["1", "2", "3", "4"]
 
 

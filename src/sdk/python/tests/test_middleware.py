@@ -161,7 +161,7 @@ def test_a_block_hides_the_permits_of_an_outer_layer(cluster: Cluster, key: str,
             usages = http.get("/").headers.get_list("RateLimit")
             assert http.portal
             http.portal.call(limiter.aclose)
-    assert usages == ['"three";r=0;t=60']
+    assert usages == ['"three";r=0;t=60;a=0;w=60']
 
 
 class AllowAll:

@@ -153,7 +153,9 @@ def test_every_response_has_the_headers_once(caller: Caller) -> None:
         if route == "/fail" and caller.app in ("fastapi", "asgi"):
             continue  # Starlette makes this page outside of all middleware.
         assert answer.headers.get_all("RateLimit-Policy") == ['"five";q=5;w=3600'], route
-        assert re.fullmatch(rf'"five";r={remaining};t=\d+', answer.headers["RateLimit"])
+        assert re.fullmatch(
+            rf'"five";r={remaining};t=(\d+);a={remaining};w=\1', answer.headers["RateLimit"]
+        )
 
 
 @pytest.mark.parametrize("caller", ["drf", "drf-asgi"], indirect=True)
@@ -181,7 +183,7 @@ def test_a_blocked_key_is_shown_neither_permits_nor_the_note(caller: Caller, adm
 
     answer = caller.get("/own", "five,yearly")
     assert (answer.status, answer.detail) == (429, "Access is blocked.")
-    assert answer.headers.get_all("RateLimit") == ['"five";r=0;t=60']
+    assert answer.headers.get_all("RateLimit") == ['"five";r=0;t=60;a=0;w=60']
     assert answer.headers["RateLimit-Policy"].startswith('"five";q=0, "yearly";q=3;')
     assert "fraud" not in answer.text
     assert caller.key not in answer.text
@@ -206,12 +208,12 @@ def test_a_handlers_denial_is_answered(caller: Caller, admin: Client) -> None:
     denied = get("reserve")
     assert denied.status == 429
     assert denied.detail.startswith("Rate limit exceeded: 3/calendar-year. Retry in ")
-    assert re.fullmatch(r'"llm.*, "yearly";r=0;t=\d+', denied.headers["RateLimit"])
+    assert re.fullmatch(r'"llm.*, "yearly";r=0;t=(\d+);a=0;w=\1', denied.headers["RateLimit"])
     for name in ("Retry-After", "RateLimit", "RateLimit-Policy"):
         assert len(denied.headers.get_all(name, [])) == 1
     assert admin.usage("llm", caller.key).limits[-1].used == 0
 
-    assert get("blocked").headers.get_all("RateLimit") == ['"three";r=0;t=60']
+    assert get("blocked").headers.get_all("RateLimit") == ['"three";r=0;t=60;a=0;w=60']
     for outage in (get("degraded"), get("outage")):
         assert (outage.status, "Retry-After" in outage.headers) == (503, True)
     assert get("unknown-policy").status == 500

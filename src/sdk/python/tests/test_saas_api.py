@@ -126,5 +126,5 @@ def test_a_blocked_customer_is_shown_no_quota(api: TestClient, admin: Client) ->
     admin.block("plan", "globex", note="unpaid invoice")
     denied = api.get("/forecast", headers=CAROL)
     assert denied.json() == {"detail": "Access is blocked."}
-    assert denied.headers["RateLimit"] == '"plan";r=0;t=60'
+    assert denied.headers["RateLimit"] == '"plan";r=0;t=60;a=0;w=60'
     assert api.get("/usage", headers=CAROL).status_code == 403

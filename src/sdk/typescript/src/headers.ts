@@ -50,10 +50,11 @@ function xRateLimitHeaders(quotas: Quota[]): Record<string, string> {
 function ietfHeaders(quotas: Quota[], hasBlock: boolean): Record<string, string> {
   const tightest = new Map<string, Quota>();
   for (const quota of quotas) {
-    const other = tightest.get(quota.name);
+    const id = quota.name.toLowerCase();
+    const other = tightest.get(id);
     if (other && compareSlack(other, quota) <= 0) continue;
-    tightest.delete(quota.name);
-    tightest.set(quota.name, quota);
+    tightest.delete(id);
+    tightest.set(id, quota);
   }
   const policies: string[] = [];
   const usages: string[] = [];
@@ -63,7 +64,9 @@ function ietfHeaders(quotas: Quota[], hasBlock: boolean): Record<string, string>
     // A blocked caller cannot use the permits that its other limits have left.
     if (decision && (isBlocked(decision) || !hasBlock)) {
       const time = seconds(decision.allowed ? decision.replenishAfterMs : decision.retryAfterMs);
-      usages.push(`"${name}";r=${Math.min(decision.remaining, MAX_INTEGER)};t=${time}`);
+      const remaining = Math.min(decision.remaining, MAX_INTEGER);
+      // Clients of drafts before the twelfth read `r` and `t`.
+      usages.push(`"${name}";r=${remaining};t=${time};a=${remaining};w=${time}`);
     }
   }
   const headers: Record<string, string> = {};

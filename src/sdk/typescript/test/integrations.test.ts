@@ -95,12 +95,15 @@ for (const [name, application] of Object.entries({ Express: withExpress, Hono: w
       const get = await deploy(t, application);
       const { headers } = await get(name);
       assert.equal(headers.get("ratelimit-policy"), '"five";q=5;w=3600, "tokens";q=1000;w=3600');
-      assert.match(headers.get("ratelimit") ?? "", /^"five";r=4;t=\d+, "tokens";r=990;t=\d+$/);
+      assert.match(
+        headers.get("ratelimit") ?? "",
+        /^"five";r=4;t=(\d+);a=4;w=\1, "tokens";r=990;t=(\d+);a=990;w=\2$/,
+      );
       assert.deepEqual(tally(await times(40, () => get(name))), { 200: 4, 429: 36 });
       const denied = await get(name);
       assert.equal(denied.body, '{"rejected":429}');
       const retryAfter = denied.headers.get("retry-after");
-      assert.ok(denied.headers.get("ratelimit")?.startsWith(`"five";r=0;t=${retryAfter},`));
+      assert.ok(denied.headers.get("ratelimit")?.startsWith(`"five";r=0;t=${retryAfter};a=0;`));
       assert.equal((await observer.usage("tokens", name)).limits[0]?.used, 50);
     });
 

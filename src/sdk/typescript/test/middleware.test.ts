@@ -175,7 +175,7 @@ for (const [name, application] of Object.entries(APPLICATIONS)) {
         for (const [path, expected] of Object.entries(statuses)) {
           const { status, headers } = await get(name, `/${path}`);
           assert.equal(status, expected);
-          assert.match(headers.get("ratelimit") ?? "", /^"[^,]+";r=\d+;t=\d+$/, path);
+          assert.match(headers.get("ratelimit") ?? "", /^"[^,]+";r=(\d+);t=(\d+);a=\1;w=\2$/, path);
           assert.ok(headers.has("ratelimit-policy"), path);
         }
       });
@@ -184,7 +184,7 @@ for (const [name, application] of Object.entries(APPLICATIONS)) {
     test("shows a blocked caller none of an earlier middleware's permits", async (t) => {
       const get = await serve(t, application(admin, ["api", "three"]));
       const { headers } = await get("abuser");
-      assert.equal(headers.get("ratelimit"), '"three";r=0;t=60');
+      assert.equal(headers.get("ratelimit"), '"three";r=0;t=60;a=0;w=60');
       assert.match(headers.get("ratelimit-policy") ?? "", /"api";q=100;w=60/);
     });
 

@@ -368,7 +368,7 @@ mod tests {
         assert_eq!(headers(&[degraded(None)]), []);
         let counted = headers(&[outcome(3, 2000, None)]);
         assert_eq!(counted.len(), 5);
-        assert!(counted.contains(&header("ratelimit", "\"login\";r=3;t=1".to_owned())));
+        assert!(counted.contains(&header("ratelimit", "\"login\";r=3;t=1;a=3;w=1".to_owned())));
         assert_eq!(headers(&[degraded(None), outcome(3, 2000, None)]), counted);
         assert_eq!(degraded(None).into_status().current_limit, None);
         let denied = headers(&[degraded(Some(2000))]);

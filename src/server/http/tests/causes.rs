@@ -88,7 +88,7 @@ async fn a_blocked_or_paused_key_is_told_so_and_is_shown_no_permits() {
         ]});
         let reply = node.post("/v1/check", &checks).await;
         let seconds = reply.header("retry-after").unwrap();
-        let usages = format!(r#""{policy}";r=0;t={seconds}"#);
+        let usages = format!(r#""{policy}";r=0;t={seconds};a=0;w={seconds}"#);
         let policies = format!(r#""address";q=100;w=3600, "{policy}";{quota}"#);
         assert_eq!(reply.header("ratelimit"), Some(usages.as_str()));
         assert_eq!(reply.header("ratelimit-policy"), Some(policies.as_str()));

@@ -57,12 +57,12 @@ fn headers_and_body_name_the_limit_that_decided() {
     let limits = "100/min, 100/hour".parse::<Limits>().unwrap();
     let renderer = ResponseRenderer::new(HeaderStyle::Ietf, http::StatusCode::TOO_MANY_REQUESTS);
     for (window_ms, retry_after_ms, usage, retry, violated) in [
-        (60_000, 0, "\"two:100/min\";r=0;t=5", None, None),
-        (3_600_000, 0, "\"two:100/hour\";r=0;t=5", None, None),
+        (60_000, 0, "\"two:100/min\";r=0;t=5;a=0;w=5", None, None),
+        (3_600_000, 0, "\"two:100/hour\";r=0;t=5;a=0;w=5", None, None),
         (
             60_000,
             13_500,
-            "\"two:100/min\";r=0;t=14",
+            "\"two:100/min\";r=0;t=14;a=0;w=14",
             Some("14"),
             Some(["two:100/min"]),
         ),

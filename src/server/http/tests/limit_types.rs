@@ -113,10 +113,10 @@ async fn rolled_back_reservation_frees_one_concurrency_permit_whatever_its_cost(
 async fn header_says_when_more_permits_are_available() {
     let node = TestNode::start(POLICIES);
     for (limit, cost, replenish_after_ms, usage) in [
-        ("10/min burst 100", 100, 6000, "r=0;t=6"),
-        ("1/min", 1, 60_000, "r=0;t=60"),
-        ("5/min", 0, 0, "r=5;t=0"),
-        ("2 concurrent", 1, 1000, "r=1;t=1"),
+        ("10/min burst 100", 100, 6000, "r=0;t=6;a=0;w=6"),
+        ("1/min", 1, 60_000, "r=0;t=60;a=0;w=60"),
+        ("5/min", 0, 0, "r=5;t=0;a=5;w=0"),
+        ("2 concurrent", 1, 1000, "r=1;t=1;a=1;w=1"),
     ] {
         let check = json!({"policy": "p", "key": limit, "limit": limit, "cost": cost});
         let reply = node

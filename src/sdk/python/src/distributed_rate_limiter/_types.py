@@ -374,9 +374,10 @@ def require_header_style(style: object) -> None:
 def _ietf_headers(quotas: list[_Quota]) -> dict[str, str]:
     tightest: dict[str, _Quota] = {}
     for quota in quotas:
-        if quota.name not in tightest or quota.slack < tightest[quota.name].slack:
-            tightest.pop(quota.name, None)
-            tightest[quota.name] = quota
+        name = quota.name.lower()
+        if name not in tightest or quota.slack < tightest[name].slack:
+            tightest.pop(name, None)
+            tightest[name] = quota
     # The caller cannot use the other policies' permits while one of its keys is blocked.
     usages = [q for q in tightest.values() if q.is_block] or tightest.values()
     return {
@@ -396,6 +397,11 @@ def _x_ratelimit_headers(quotas: list[_Quota]) -> dict[str, str]:
     }
 
 
+def _usage_item(name: str, remaining: int, seconds: int) -> str:
+    """Clients of drafts before the twelfth read `r` and `t`."""
+    return f'"{name}";r={remaining};t={seconds};a={remaining};w={seconds}'
+
+
 def _quotas(decision: Decision) -> list[_Quota]:
     is_block = (
         not decision.allowed and decision.cause is not None and decision.cause.type != "limit"
@@ -403,7 +409,7 @@ def _quotas(decision: Decision) -> list[_Quota]:
     seconds = decision.replenish_after if decision.allowed else decision.retry_after
     if is_block and decision.source == "blocked":
         name = decision.policy
-        usage = f'"{name}";r=0;t={ceil(seconds)}'
+        usage = _usage_item(name, 0, ceil(seconds))
         return [_Quota(name, f'"{name}";q=0', usage, (-1, -seconds), is_block, decision)]
     if not decision.has_counts:
         return []
@@ -418,7 +424,7 @@ def _quotas(decision: Decision) -> list[_Quota]:
         if (item.limit, item.window) != (decision.limit, decision.window):
             quotas.append(_Quota(item.name, policy, "", (1, item.limit)))
             continue
-        usage = f'"{item.name}";r={min(decision.remaining, _MAX_INTEGER)};t={ceil(seconds)}'
+        usage = _usage_item(item.name, min(decision.remaining, _MAX_INTEGER), ceil(seconds))
         wait_rank = 1 if decision.allowed else -seconds
         slack = (-1 if is_block else 0, wait_rank, decision.remaining, item.limit)
         quotas.append(_Quota(item.name, policy, usage, slack, is_block, decision))

@@ -161,7 +161,7 @@ async fn the_headers_of_a_blocked_key_name_its_policy_and_show_no_permits() {
     let headers = response.response_headers_to_add.iter();
     let values: Vec<_> = headers.map(|header| header.value.as_str()).collect();
     let policies = r#""bucket";q=24;w=86400, "api";q=0"#;
-    assert_eq!(values, [policies, r#""api";r=0;t=60"#, "60"]);
+    assert_eq!(values, [policies, r#""api";r=0;t=60;a=0;w=60"#, "60"]);
 }
 
 #[tokio::test]

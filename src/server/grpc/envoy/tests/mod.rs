@@ -457,7 +457,7 @@ async fn headers_list_every_policy_and_describe_the_tightest_limit() {
             .unwrap(),
     );
     assert!(blocked[0].1.ends_with(", \"blocked\";q=0"));
-    assert_eq!(blocked[1].1, "\"blocked\";r=0;t=86400");
+    assert_eq!(blocked[1].1, "\"blocked\";r=0;t=86400;a=0;w=86400");
     assert_eq!(blocked[3], ("x-ratelimit-remaining".into(), "0".into()));
     let none = call(&node, &["generic_key=other"], 0).await.unwrap();
     assert_eq!(headers_of(&none), []);
