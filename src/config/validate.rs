@@ -28,7 +28,7 @@ pub fn validate(path: &Path) -> Result<Validated<ConfigFileKind>, ConfigError> {
     let source = SourceFile::read(path)?;
     let kind = detect_kind(&source);
     let warnings = match kind {
-        ConfigFileKind::Limits => policies::parse(&source, policies::Purpose::NewCluster)?.warnings,
+        ConfigFileKind::Limits => policies::parse(&source, policies::Purpose::Cluster)?.warnings,
         ConfigFileKind::Node => node::validate(&source)?,
     };
     Validated::new(kind, warnings)

@@ -283,7 +283,7 @@ async fn a_block_that_matches_nobody_is_refused_by_files_and_commands_unless_it_
     let is_refused = || cluster.ctl(0, &["status"]).1.contains("was refused");
     eventually("the edit is refused", is_refused);
     let (code, printed) = cluster.ctl(0, &["config", "validate", followed.to_str().unwrap()]);
-    assert!(code != Some(0) && printed.contains(":2:"), "{printed}");
+    assert!(code == Some(0) && printed.contains(":2:"), "{printed}");
 
     fs::write(&followed, file("{ limits = 'blocked', literal = true }")).unwrap();
     let is_blocked = || cluster.ctl(0, &["check", "other", "scraper ", "--peek"]).0 == Some(1);
@@ -320,7 +320,7 @@ async fn a_policy_is_renamed_only_while_no_key_has_usage_under_a_long_limit() {
                 .await
                 .allowed
         );
-        refused(apply(&cluster, &renamed, &[]), "shed their usage");
+        refused(apply(&cluster, &renamed, &[]), "start again from zero");
         until_available(async || client.reset("api", key).await).await;
     }
     succeeded(apply(&cluster, &renamed, &[]));

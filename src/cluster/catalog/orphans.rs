@@ -23,8 +23,8 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(8);
 const FORCE_ADVICE: &str = "To force the change, run `ratelimitctl policy apply FILE --force`. \
     `policy rollback` takes --force too, and `PUT /v1/policies` takes `force=true`";
 
-const USAGE_ADVICE: &str = "Usage belongs to the name of the policy and the text of the key. To \
-    keep it, leave those as they are, and edit the policy's limits instead.";
+const USAGE_ADVICE: &str = "Usage is stored under the policy's name and the key. To keep it, do \
+    not rename the policy or change how its keys are built. You can still edit its limits.";
 
 #[derive(Debug)]
 pub(super) struct OrphanGuard {
@@ -135,14 +135,15 @@ fn advice(cause: &OrphanCause) -> String {
             delete(policy)
         ),
         OrphanCause::EnvoyKey(policy) => format!(
-            "To copy them, save them with `ratelimitctl override export --policy {policy} \
-             overrides.jsonl`, edit the keys in that file, run `ratelimitctl override import \
-             overrides.jsonl`, and then force the change. Edit those in the policy file too.\n{}",
+            "Rewrite the keys of any file overrides in the new file. To copy the others, save them \
+             with `ratelimitctl override export --policy {policy} overrides.jsonl`, edit the keys \
+             in that file, run `ratelimitctl override import overrides.jsonl`, and then force the \
+             change.\n{}",
             delete(policy)
         ),
         OrphanCause::EnvoyPolicy(policy) => format!(
-            "To copy them to the policy NEW, first apply a file that has both policies, then run \
-             {}, and then force the change. Copy those in the policy file too.\n{}",
+            "First apply a file that has both policies, with any file overrides in both. To copy \
+             the others to the policy NEW, run {}, and then force the change.\n{}",
             rewrite(policy, "policy", policy),
             delete(policy)
         ),

@@ -181,11 +181,21 @@ impl CatalogService {
         let (_, runtime) = self.network.get().ok_or(Obstacle::NoQuorum)?;
         for _ in 0..MAX_RACES {
             let base = self.current();
-            if let Ok((_, Outcome::Changed)) = owner::evaluate(&base, change, policies.clone()) {
-                let old = &base.policies().set;
-                if let Err(reason) = self.orphans.check(old, &policies.set, runtime).await {
+            match owner::evaluate(&base, change, policies.clone()) {
+                Ok((_, Outcome::Changed)) => {
+                    let old = &base.policies().set;
+                    if let Err(reason) = self.orphans.check(old, &policies.set, runtime).await {
+                        return Ok(Submitted::Refused(reason));
+                    }
+                }
+                // An owner on the previous release would accept it, and nobody has searched for
+                // orphans.
+                Err(WireError::CommandRefused { reason })
+                    if base.cluster_version() < ClusterVersion::NEWEST =>
+                {
                     return Ok(Submitted::Refused(reason));
                 }
+                _ => {}
             }
 
             let base_tag = Some(base.policy_tag()).filter(|&tag| change.may_replace(tag));

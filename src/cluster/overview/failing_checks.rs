@@ -157,8 +157,8 @@ pub(super) fn unmatched_domains_notice(
         |it: &DomainActivity| format!("{} for {}", number(it.unmatched), quote(&it.domain));
     (!domains.is_empty()).then(|| {
         format!(
-            "No Envoy request of a domain has matched a rule, so all have passed without a limit \
-             ({} in the last {SPAN_S} s).\n\
+            "In some Envoy domains, no request has matched a rule, so all have passed without a \
+             limit ({} in the last {SPAN_S} s).\n\
              If some should match, search the nodes' logs for `no rule matches`, and compare the \
              entries there with the `match` of your rules.",
             abbreviate(domains.iter().map(describe))

@@ -451,7 +451,11 @@ impl<'a> PolicyParser<'a> {
             (Some((message, hint)), false) if self.purpose == Purpose::NewCluster => {
                 self.reporter.error(span, message, Some(&hint));
             }
-            (Some((message, hint)), false) => self.reporter.warn(span, message, Some(&hint)),
+            (Some((message, hint)), false) => {
+                let message =
+                    format!("{message}, so the limiter refuses it unless it is active already");
+                self.reporter.warn(span, message, Some(&hint));
+            }
             (None, true) if !matches!(target, FileOverrideTarget::Key(_)) => {
                 let message = "`literal` does not turn a range or a prefix into one key";
                 let hint = "remove it; for a key that ends with an asterisk, write `\\*`";

@@ -261,16 +261,19 @@ impl ActivityRecorder {
     }
 
     /// Records a request for an Envoy `domain` of the policy file.
-    pub(crate) fn record_envoy_request(&self, domain: String, has_matched: bool) {
+    pub(crate) fn record_envoy_request(&self, domain: &str, has_matched: bool) {
         let stripe = THREAD_STRIPE.with(|&index| &self.stripes[index]);
         let mut recent = stripe.recent.lock();
-        let counts = recent
-            .envoy_domains
-            .entry(domain)
-            .or_insert_with_key(|domain| DomainActivity {
-                domain: domain.clone(),
-                ..DomainActivity::default()
-            });
+        let domains = &mut recent.envoy_domains;
+        let counts = match domains.get_mut(domain) {
+            Some(counts) => counts,
+            None => domains
+                .entry(domain.to_owned())
+                .or_insert_with(|| DomainActivity {
+                    domain: domain.to_owned(),
+                    ..DomainActivity::default()
+                }),
+        };
         counts.matched += u64::from(has_matched);
         counts.unmatched += u64::from(!has_matched);
     }

@@ -66,8 +66,8 @@ fn unsynced_warning(set: &PolicySet) -> Option<String> {
             "warning: these policies have `durability = \"process\"`, so a power loss can let a key \
              exceed a long limit:\n\
              {list}\
-             An earlier release wrote that line by itself. Unless you have chosen it, save the \
-             policies with `ratelimitctl policy show`, remove the line, and run `ratelimitctl \
+             The first release added that line to every policy. Unless you have chosen it, save \
+             the policies with `ratelimitctl policy show`, remove the line, and run `ratelimitctl \
              policy apply FILE`. You can do that before or after you finalize."
         )
     })
@@ -111,7 +111,7 @@ mod tests {
             policy.plan = {{ limit = '5/calendar-month', durability = 'process' }}
             policy.tiered = {{ limit = '5/s', tier.pro = '9/hour', durability = 'process' }}"
         );
-        let list = ":\n  plan: 5/calendar-month\n  tiered: 9/hour\nAn earlier";
+        let list = ":\n  plan: 5/calendar-month\n  tiered: 9/hour\nThe first";
         let warning = warning(&text).unwrap();
         assert!(warning.contains(list), "{warning}");
     }

@@ -88,7 +88,8 @@ impl OrphanCause {
             effects.push(format!("{bound}{overrides} would stop applying"));
         }
         if loss.has_usage {
-            effects.push("keys would shed their usage under a limit of a day or more".to_owned());
+            effects
+                .push("keys would start again from zero under a limit of a day or more".to_owned());
         }
         format!("{change}, so {}", effects.join(", and "))
     }
@@ -281,7 +282,7 @@ impl Orphans {
         Some(cause)
     }
 
-    /// Whether keys would shed their usage under a limit of a day or more.
+    /// Whether keys would lose their usage under a limit of a day or more.
     pub fn has_usage(&self) -> bool {
         self.0.iter().any(|(_, loss)| loss.has_usage)
     }
@@ -295,7 +296,7 @@ impl fmt::Display for Orphans {
             .map(|(cause, loss)| cause.describe(*loss))
             .collect();
         if !others.is_empty() {
-            parts.push(format!("and {} more of such changes", others.len()));
+            parts.push(format!("and {} other changes", others.len()));
         }
         f.write_str(&parts.join("; "))
     }

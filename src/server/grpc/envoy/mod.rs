@@ -495,8 +495,9 @@ fn as_denial(peeked: WireDecision) -> WireDecision {
     }
 }
 
-fn loggable_domain(domain: &str) -> String {
-    domain.chars().take(MAX_LOGGED_DOMAIN_CHARS).collect()
+fn loggable_domain(domain: &str) -> &str {
+    let cut = domain.char_indices().nth(MAX_LOGGED_DOMAIN_CHARS);
+    cut.map_or(domain, |(end, _)| &domain[..end])
 }
 
 /// Fails if any of `results` is an error. Call it only if none is over its limit.
