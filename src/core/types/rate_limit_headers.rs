@@ -99,12 +99,14 @@ fn ietf_values<N: Display>(quotas: &[Quota<N>]) -> Result<(String, String), fmt:
     let mut usages = String::with_capacity(VALUE_CAPACITY);
     let separator = |list: &str| if list.is_empty() { "" } else { ", " };
     let has_block = quotas.iter().any(Quota::is_blocked);
-    let names: Vec<_> = quotas.iter().map(|quota| quota.name.to_string()).collect();
+    // A lone quota has nothing to be compared with, and so needs no allocation.
+    let compared = if quotas.len() > 1 { quotas } else { &[] };
+    let names: Vec<_> = compared.iter().map(|it| it.name.to_string()).collect();
     for (index, quota) in quotas.iter().enumerate() {
-        let name = &names[index];
+        let name = &quota.name;
         // Of the quotas that share a name, list only the tightest. A tie goes to the first.
-        let is_superseded = quotas.iter().enumerate().any(|(other_index, other)| {
-            names[other_index].eq_ignore_ascii_case(name)
+        let is_superseded = compared.iter().enumerate().any(|(other_index, other)| {
+            names[other_index].eq_ignore_ascii_case(&names[index])
                 && (other.slack(), other_index) < (quota.slack(), index)
         });
         if is_superseded {
