@@ -22,9 +22,9 @@ pub(super) fn exposure_notice(
 
     let policies = abbreviate(names.iter().map(|name| format!("`{}`", escape(name))));
     Some(format!(
-        "Keys under {policies} were stored as text before they turned out to be credentials. They \
-         are hidden now, but earlier logs, exports and backups have them.\n\
-         Replace the credentials if others could read those. To end this notice, set \
-         `secret_keys = true` in each such policy."
+        "Some keys under {policies} were stored as text before the first check with a credential. \
+         They are secret now, but earlier logs, exports and backups have them.\n\
+         If they are credentials, replace any that others could have read, and set \
+         `secret_keys = true` to end this notice. If they are not, set `secret_keys = false`."
     ))
 }

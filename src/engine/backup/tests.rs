@@ -2,7 +2,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_core::policy::{Durability, KeyOverride, Limits};
+use ratelimit_core::policy::{Durability, KeyOverride, Limits, PolicySet};
 use ratelimit_core::protocol::backup::{BackupPolicies, SlotPart};
 use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, RequestBody, WireSource};
 use ratelimit_core::types::{ClusterVersion, Slot, SlotSet, StateId};
@@ -298,6 +298,11 @@ async fn a_backup_has_the_marks_of_its_policies_from_version_3_on() {
         let mut options = options(None, NodeRole::Standalone);
         options.supported_version = version;
         let old = open_engine(&options, &policies(Durability::Process)).unwrap();
+        let block = RequestBody::SetOverride {
+            target: PolicyKey::named("api", "stored-text"),
+            value: KeyOverride::blocked(),
+        };
+        old.commands().execute(&block, OnEvicted::Load).unwrap();
         let request = CheckRequest {
             is_credential: true,
             ..CheckRequest::named("api", "token", 1)
@@ -310,8 +315,16 @@ async fn a_backup_has_the_marks_of_its_policies_from_version_3_on() {
         if let Some(row) = rows.find(|row| StateId(row.id).is_system()) {
             assert_golden("backup/marks-row", "marks", &postcard::to_vec(row).unwrap());
         }
+        // Until the upgrade is final, the text must be there after a rollback.
+        let file = file_of(&old, parts);
+        let has_text = String::from_utf8_lossy(&file).contains("stored-text");
+        assert_eq!(has_text, !is_kept);
         let dir = tempfile::tempdir().unwrap();
-        let new = restore(&file_of(&old, parts), restore_options(dir.path())).unwrap();
+        let new = restore(&file, restore_options(dir.path())).unwrap();
         assert_eq!(new.policy_summaries()[0].secret_keys, is_kept);
+
+        old.activate_policies(&PolicySet::default()).unwrap();
+        let under_removed_policy = PolicyKey::named("api", "token");
+        assert!(old.resolver().shown_hash(&under_removed_policy).is_some());
     }
 }

@@ -3,7 +3,7 @@
 //! Using a key does that too, but a key with an override may never be used again.
 
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{ClusterVersion, Slot, StateId, policy_tag};
+use ratelimit_core::types::{Slot, StateId, policy_tag};
 
 use crate::engine::Engine;
 use crate::policy::credentials::CredentialMarks;
@@ -16,12 +16,9 @@ use crate::table::{IndexQuery, Property, RowStore as _, SlotReader, key};
 /// Stores the hash instead of the text of each secret key in `slot`. Blocks if there are any.
 pub(crate) fn conceal_slot(engine: &Engine, slot: Slot) -> Result<(), NotExecuted> {
     let policies = engine.policies().current();
-    // Policies that version 1 has stored may have lost their `secret_keys = false`, which comes back
-    // during the upgrade. The text of a key could not be restored.
-    let is_upgraded = engine.versions().active() >= ClusterVersion::V2;
+    let version = engine.versions().active();
     for policy in policies.all() {
-        let is_settled = is_upgraded || !policy.is_secret_by_default;
-        if policy.policy.secret_keys == Some(true) && is_settled {
+        if policy.policy.secret_keys == Some(true) && version >= policy.conceals_from {
             conceal_keys(engine, slot, policy)?;
         }
     }

@@ -16,7 +16,7 @@ use ratelimit_core::policy::{
 use ratelimit_core::protocol::client::{Namespace, PolicyRef};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::routing::KeyHasher;
-use ratelimit_core::types::{KeyHash, RawKeyHash, Slot};
+use ratelimit_core::types::{ClusterVersion, KeyHash, RawKeyHash, Slot};
 
 use crate::clock::boot_now_ms;
 use crate::escrow::Terms;
@@ -45,6 +45,12 @@ pub struct ActivePolicy {
     pub(crate) terms: Option<Terms>,
     /// Whether `secret_keys` is on only because of a mark, or an Envoy rule that counts credentials.
     pub(crate) is_secret_by_default: bool,
+    /// The cluster version from which the text of stored keys is replaced if they are secret.
+    ///
+    /// That cannot be undone, so it waits until no release can come back that shows these keys. One
+    /// at version 2 hides only some keys of a marked policy, and one at version 1 may have lost a
+    /// `secret_keys = false`, which returns during the upgrade.
+    pub(crate) conceals_from: ClusterVersion,
     /// All inline policies share one set of counters.
     pub(crate) counters: Arc<PolicyCounters>,
     /// A copy of the policy's exact file overrides, in which a key is found faster if they are many.
@@ -70,6 +76,7 @@ impl ActivePolicy {
             is_inline,
             has_concurrency_limit,
             is_secret_by_default: false,
+            conceals_from: ClusterVersion::OLDEST,
             counters: Arc::default(),
             exact,
             exact_keys,
@@ -153,6 +160,7 @@ pub struct PolicySnapshot {
     has_tolerance: bool,
     /// Whether any Envoy rule names a policy whose keys are all secret.
     has_secret_descriptors: bool,
+    marks: Arc<CredentialMarks>,
     /// Whether the cluster may have newer policies. A new mark does not change that.
     is_stale: Arc<AtomicBool>,
 }
@@ -179,7 +187,11 @@ impl PolicySnapshot {
 
     /// Whether the text of a command's `key` must be hidden under `policy`, which need not exist.
     pub(crate) fn is_secret(&self, policy: &PolicyRef<'_>, key: &str) -> bool {
-        let hides_keys = |namespace, name: &str| self.secret_keys(namespace, name) == Some(true);
+        // A mark outlives its policy.
+        let hides_keys = |namespace, name: &str| {
+            let setting = self.secret_keys(namespace, name);
+            setting.unwrap_or_else(|| self.marks.secret.contains(name))
+        };
         let has_secret_keys = match *policy {
             PolicyRef::Inline {
                 namespace, name, ..
@@ -188,6 +200,7 @@ impl PolicySnapshot {
                 // A name with a namespace, such as `http/api`, is that of an inline limit.
                 Some((namespace, name)) => hides_keys(Some(namespace), name),
                 None if self.by_name.contains_key(name) => hides_keys(None, name),
+                None if self.marks.secret.contains(name) => true,
                 // A misspelt name must not put a secret in the log.
                 None => self.all().any(|active| hides_keys(None, &active.name)),
             },
@@ -196,16 +209,22 @@ impl PolicySnapshot {
     }
 
     /// Turns on `secret_keys` in the policies that count credentials, and lack that setting.
-    fn hide_credentials(&mut self, marks: &CredentialMarks) {
+    fn hide_credentials(&mut self) {
         let in_rules: BTreeSet<&str> = counting_rules(&self.descriptors)
             .filter_map(|(policy, rule)| rule.counts_credentials().then_some(policy))
             .collect();
         for (name, active) in &mut self.by_name {
-            let has_credentials = in_rules.contains(name.as_str()) || marks.secret.contains(name);
+            let is_in_rule = in_rules.contains(name.as_str());
+            let has_credentials = is_in_rule || self.marks.secret.contains(name);
             if has_credentials && active.policy.secret_keys.is_none() {
                 let active = Arc::make_mut(active);
                 active.policy.secret_keys = Some(true);
                 active.is_secret_by_default = true;
+                active.conceals_from = if is_in_rule {
+                    ClusterVersion::V2
+                } else {
+                    ClusterVersion::V3
+                };
             }
         }
         let has_secret_descriptors = counting_rules(&self.descriptors)
@@ -371,9 +390,10 @@ impl PolicyRegistry {
             allow_inline_limits: set.allow_inline_limits,
             max_inline_pause: set.max_inline_pause,
             descriptors: Arc::new(set.descriptors.clone()),
+            marks: credentials.marks(),
             is_stale: Arc::default(),
         };
-        snapshot.hide_credentials(&credentials.marks());
+        snapshot.hide_credentials();
         self.current.store(Arc::new(snapshot));
     }
 
@@ -381,7 +401,8 @@ impl PolicyRegistry {
     pub(crate) fn apply_marks(&self, credentials: &CredentialPolicies) {
         let _guard = self.held_tolerances.lock();
         let mut snapshot = PolicySnapshot::clone(&self.current());
-        snapshot.hide_credentials(&credentials.marks());
+        snapshot.marks = credentials.marks();
+        snapshot.hide_credentials();
         self.current.store(Arc::new(snapshot));
     }
 
