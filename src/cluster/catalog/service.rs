@@ -420,7 +420,7 @@ impl CatalogService {
     pub(crate) async fn send_marks(&self, peer: NodeId, marks: &CredentialMarks) {
         let request = Request::AddMarks(marks.clone());
         if let Err(error) = self.ask_peer(peer, &request).await {
-            tracing::debug!(%peer, %error, "cannot send the marks of policies yet");
+            tracing::debug!(%peer, %error, "cannot send the credential marks yet");
             self.sent_marks.lock().remove(&peer);
         }
     }

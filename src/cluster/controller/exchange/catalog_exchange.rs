@@ -1,5 +1,5 @@
 //! Runs the catalog's background work. Each node announces the revision of its copy, and a node
-//! that hears of a newer one fetches it. Each node also sends its peers the marks of policies.
+//! that hears of a newer one fetches it. Each node also sends its peers its credential marks.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub(in crate::controller) struct CatalogExchange {
     backoff: FetchBackoff,
     fetches: JoinSet<()>,
     requests: JoinSet<()>,
-    sent_marks: JoinSet<()>,
+    mark_sends: JoinSet<()>,
     /// Has at most one task.
     reconciliation: JoinSet<()>,
 }
@@ -36,7 +36,7 @@ impl CatalogExchange {
             backoff: FetchBackoff::default(),
             fetches: JoinSet::new(),
             requests: JoinSet::new(),
-            sent_marks: JoinSet::new(),
+            mark_sends: JoinSet::new(),
             reconciliation: JoinSet::new(),
         }
     }
@@ -105,7 +105,7 @@ impl CatalogExchange {
     fn send_marks(&mut self, peer: NodeId) {
         if let Some(marks) = self.catalog.take_due_marks(peer) {
             let catalog = Arc::clone(&self.catalog);
-            self.sent_marks
+            self.mark_sends
                 .spawn(async move { catalog.send_marks(peer, &marks).await });
         }
     }
@@ -115,7 +115,7 @@ impl CatalogExchange {
         for tasks in [
             &mut self.fetches,
             &mut self.requests,
-            &mut self.sent_marks,
+            &mut self.mark_sends,
             &mut self.reconciliation,
         ] {
             while tasks.try_join_next().is_some() {}
