@@ -7,12 +7,13 @@ use crate::csv::remove_formula_guards;
 
 /// What a cell matches, and what has happened to it.
 #[rustfmt::skip]
-const MANGLED: [(&str, &str); 9] = [
+const MANGLED: [(&str, &str); 10] = [
     (r"^[0-9]+([.,][0-9]+)?[Ee][+-][0-9]+$", "is a number in scientific notation"),
     // Four groups with dots are an address.
     (r"^([0-9]+[.,][0-9]+|[0-9]{1,3}(([,'\s][0-9]{3})+|(\.[0-9]{3}){2}))$", "is a number with decimals or separators"),
     (r"^([0-9]{1,2}[-. ]+MONTH(-[0-9]+)?|MONTH[- ][0-9]+|([0-9]{1,2}[./]){2}[0-9]{4})$", "is a date"),
-    (r"^(#[A-Z/0]+[!?]|#N/A|#+|NULL|NaN|\\N)$", "stands for an error or a missing value"),
+    ("^#", "starts with `#`, like a comment or an error"),
+    (r"^(NULL|NaN|\\N)$", "stands for a missing value"),
     (r"^(?i-u:(grand )?total:?)$", "is the label of a sum"),
     (r"[ÂÃ][^[:ascii:]]|â€|\x{fffd}|\?[^=]*$", "has characters that were saved in another encoding"),
     (r"[\p{Cc}\p{Cf}]", "has a control character or an invisible one"),
@@ -26,8 +27,8 @@ const MONTH: &str = "(Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)";
 /// A spreadsheet keeps this many digits of a number, and replaces the others with zeros.
 const KEPT_DIGITS: usize = 15;
 
-const ADVICE: &str =
-    "export the keys again as text, or pass --literal if your checks send this very text";
+const ADVICE: &str = "export the keys again as text; if your checks send this key, import its row \
+    as JSON Lines";
 
 /// Reads the cells of a table's column `key`. No message quotes a key, because it may be secret.
 #[derive(Debug)]

@@ -1,10 +1,10 @@
 //! What the imports of overrides and of usage share. Each validates a whole file of CSV or JSON
 //! Lines, and only then sends a request for each line.
 
+mod csv_reader;
 pub(crate) mod fields;
-mod format;
+mod file_format;
 mod key_column;
-mod table;
 #[cfg(test)]
 mod tests;
 
@@ -19,8 +19,8 @@ use ratelimit_core::policy::PolicySet;
 use ratelimit_core::routing::KeyHasher;
 use serde::de::DeserializeOwned;
 
-use self::format::Format;
-pub(crate) use self::table::Columns;
+pub(crate) use self::csv_reader::Columns;
+use self::file_format::Format;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{escape, number, plural};

@@ -54,7 +54,7 @@ fn each_form_of_a_table_gives_the_same_rows() {
         "sep=;\r\n;\r\nKey;Reset day\r\n007;2,00\r\n;\r\nAcme, Inc.;\r\n;\r\n",
         "#TYPE Customer\nresetDay\tKEY\n2.0\t007\n  \n\tAcme, Inc.\n",
         "key | reset-day\n 007\u{a0}| 2\nAcme, Inc. |\n",
-        "key,#name,reset_day,,\n007,\"a \"\"b\"\"\",2,,\n\"Acme, Inc.\",c,\n",
+        "key,#name,reset_day,,\n007,\"a \"\"b\"\"\",2,,\n\"Acme, Inc.\",c,,,\n",
         "{\"key\":\"007\",\"reset_day\":2.0}\r{\"key\":\"Acme, Inc.\",\"reset_day\":null}",
     ] {
         assert_eq!(read(file).unwrap(), ["007=2", "Acme, Inc.=0"], "{file:?}");
@@ -70,8 +70,9 @@ fn an_unclear_table_is_refused_with_the_line_and_the_cause() {
         (b"{\n\"key\": \"a\"\n}\n", "line 1: the file must start with a header"),
         (b"key,billing day\n", "line 1: the column `billing day` is unknown"),
         (b"key,Key\n", "line 1: two columns are named `key`"),
-        (b"key,reset_day\r\n\r\na\r\n", "line 3: the row has fewer cells"),
-        (b"key,reset_day\ra,4,200\r", "line 2: the header has no name for column 3"),
+        (b"key,reset_day\r\n\r\na\r\n", "line 3: the row has 1 cell, but the header has 2"),
+        (b"key,reset_day\ra,4,200\r", "line 2: the row has 3 cells"),
+        (b"key,reset_day,#note\na,4,200,\n", "line 2: the row has 4 cells"),
         (b"key,reset_day,\na,4,200\n", "line 2: the header has no name for column 3"),
         (b"key,#note\na,\"open\nb,c\n", "line 2: a quote is not closed"),
         (b"key,reset_day\n,2\n", "line 2: `key` is empty"),
@@ -94,7 +95,7 @@ fn an_unclear_table_is_refused_with_the_line_and_the_cause() {
 fn a_key_that_a_spreadsheet_has_changed_is_refused_unless_it_is_literal() {
     for key in [
         "1.23457E+18", "1,2E+11", "42.0", "1,234,567", "1.234.567", "1\u{a0}234", "1-Mar", "Sep-07",
-        "01.03.2027", "#N/A", "#NAME?", "####", "NULL", "Total", "JosÃ©", "?ukasz", "a\0",
+        "01.03.2027", "#N/A", "#NAME?", "#acme", "NULL", "Total", "JosÃ©", "?ukasz", "a\0",
         "a\u{200b}", "'007", "=\"007\"", r"a\\b",
     ] {
         let file = format!("key;reset_day\n{key};2\n");
@@ -111,7 +112,7 @@ fn ordinary_keys_survive_our_own_output() {
     let keys = [
         "42", "007", "12e45", "192.168.100.200", "2001:db8::/64", "+4915112345678", "-7", "@ann",
         "=1+1", "'tis", "a;=b", "o'brien@example.com", "José", "田中", "may-7", "/find?q=1",
-        "1234567890123450", "1234567890123451", "#general",
+        "1234567890123450", "1234567890123451",
     ];
     assert_eq!(read(exported(&keys)).unwrap(), keys.map(|key| format!("{key}=0")));
 }

@@ -131,10 +131,10 @@ impl Traffic {
     pub(super) fn report_possible_proxies(&self) {
         if self.from_possible_proxies > self.requests.len() / 2 {
             output::eprint_line(
-                "warning: most addresses are private or forward for others, so a load balancer or \
-                 a CDN may be counted as one client\n\
-                 hint: log X-Forwarded-For, and pass the number of proxies as --trusted-proxies; \
-                 if there are none, pass 0",
+                "warning: most requests come from a private address, or from one that passed on \
+                 another client's, so a load balancer or a CDN may be counted as one client\n\
+                 hint: log X-Forwarded-For, and pass the number of proxies in front of the server \
+                 as --trusted-proxies; if there are none, pass 0",
             );
         }
     }

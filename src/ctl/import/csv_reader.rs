@@ -10,6 +10,7 @@ use csv::{ByteRecord, Position, Reader, ReaderBuilder};
 use serde_json::{Map, Value};
 
 use super::key_column::KeyColumn;
+use crate::format::plural;
 
 const SEPARATORS: [u8; 4] = *b",;\t|";
 
@@ -40,19 +41,19 @@ impl Columns {
 enum Column {
     Field(&'static str),
     Ignored,
-    /// It must be empty. A value in it is the rest of a cell that needed quotes, such as `4,200`.
+    /// It must be empty. A value in it may be the rest of a cell that needed quotes, such as `4,200`.
     Unnamed,
 }
 
 #[derive(Debug)]
-pub(super) struct Table {
+pub(super) struct CsvReader {
     splitter: Splitter,
     header: Vec<Column>,
     required: &'static [&'static str],
     keys: KeyColumn,
 }
 
-impl Table {
+impl CsvReader {
     /// Whether `line` may stand above the header: an empty row, a comment, or Excel's `sep=;`.
     pub(super) fn is_preamble(line: &[u8]) -> bool {
         let is_empty_row = line.iter().all(|byte| SEPARATORS.contains(byte));
@@ -112,23 +113,23 @@ impl Table {
         if cells.iter().all(|cell| cell.trim_ascii().is_empty()) {
             return Ok(None);
         }
-        let mut missing_columns = self.header.iter().skip(cells.len());
-        if missing_columns.any(|&column| column != Column::Unnamed) {
-            return Err("the row has fewer cells than the header".to_owned());
+        if cells.len() != self.header.len() {
+            return Err(format!(
+                "the row has {}, but the header has {}; a cell that contains the separator needs \
+                 quotes",
+                plural(cells.len() as u64, "cell"),
+                self.header.len()
+            ));
         }
 
         let mut object = Map::new();
         for (index, cell) in cells.iter().enumerate() {
-            let name = match self.header.get(index) {
-                Some(&Column::Field(name)) => name,
-                Some(Column::Unnamed) | None if !cell.trim_ascii().is_empty() => {
-                    return Err(format!(
-                        "the header has no name for column {}; a cell that contains the separator \
-                         needs quotes",
-                        index + 1
-                    ));
+            let name = match self.header[index] {
+                Column::Field(name) => name,
+                Column::Unnamed if !cell.trim_ascii().is_empty() => {
+                    return Err(format!("the header has no name for column {}", index + 1));
                 }
-                _ => continue,
+                Column::Unnamed | Column::Ignored => continue,
             };
             let text = str::from_utf8(cell)
                 .map_err(|_| format!("`{name}` is not UTF-8; save the file as \"CSV UTF-8\""))?;

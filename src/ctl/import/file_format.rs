@@ -3,12 +3,12 @@
 use serde::Deserializer;
 use serde::de::DeserializeOwned;
 
-use super::table::{Columns, Table};
+use super::csv_reader::{Columns, CsvReader};
 
 #[derive(Debug)]
 pub(super) enum Format {
     JsonLines,
-    Csv(Box<Table>),
+    Csv(Box<CsvReader>),
 }
 
 impl Format {
@@ -22,9 +22,9 @@ impl Format {
         if let [b'{', _, ..] = line.trim_ascii() {
             return Ok(Some(Self::JsonLines));
         }
-        match Table::from_header(line, columns, is_literal)? {
+        match CsvReader::from_header(line, columns, is_literal)? {
             Some(table) => Ok(Some(Self::Csv(Box::new(table)))),
-            None if Table::is_preamble(line) => Ok(None),
+            None if CsvReader::is_preamble(line) => Ok(None),
             None => Err(
                 "the file must start with a header that has the column `key`, or with a \
                          JSON object on one line"
