@@ -26,8 +26,8 @@ use tokio::sync::Mutex;
 use tokio::task::{JoinSet, LocalSet, yield_now};
 use tokio::time::Instant;
 
-/// A packet can wait for two turns, one before the socket is polled and one after. So a ping and its
-/// echo lose up to four, which is a small part of the shortest timeout of a ping.
+/// A packet can wait for two turns, one before the socket is polled and one after. A ping and its
+/// reply can therefore be delayed by four turns, or 40 ms, which is far below a ping's timeout.
 const MAX_TURN: Duration = Duration::from_millis(10);
 
 thread_local! {

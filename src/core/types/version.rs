@@ -18,7 +18,9 @@ impl ClusterVersion {
     /// A slot's quarantine can record a power loss, and a policy can have a tolerance.
     pub const V2: Self = Self(2);
 
-    /// The formats that are not frozen yet. `tests/formats/v3` has what they add.
+    /// Nodes share which policies have credentials, record which leave grants unsynced, and can
+    /// search each other for usage. A file override can be literal, and a row has room for more
+    /// retired counters.
     pub const V3: Self = Self(3);
 
     /// The oldest version that this release supports.
