@@ -1135,7 +1135,7 @@ mod tests {
 
     #[test]
     fn the_summary_names_the_cause_of_unavailable_keys() {
-        let cases: [(Change, &str); 9] = [
+        let cases: [(Change, &str); 10] = [
             (
                 |n| n[2] = failed_reply(3),
                 "33 % of keys may be unavailable, because 10.0.0.3:7400 does not respond.",

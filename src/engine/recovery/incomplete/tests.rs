@@ -39,6 +39,7 @@ const fn intact() -> RecoveryReport {
         lost_commits: None,
         unclean: false,
         rebooted: false,
+        remounted: false,
         journal_is_broken: false,
     }
 }

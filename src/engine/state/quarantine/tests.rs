@@ -32,9 +32,7 @@ fn open_quarantined(dir: &Path, policies: &PolicySet) -> Arc<Engine> {
 /// Policies whose longest configured window is one second.
 fn short_windows() -> PolicySet {
     let mut set = PolicySet::default();
-    let policy = ratelimit_core::policy::Policy::new(
-        "1/s".parse::<ratelimit_core::policy::Limit>().unwrap(),
-    );
+    let policy = Policy::new("1/s".parse::<Limit>().unwrap());
     set.policies.insert("short".to_owned(), policy);
     set.allow_inline_limits = true;
     set
@@ -109,7 +107,7 @@ async fn a_longer_window_durably_extends_a_quarantine_that_has_not_ended() {
 async fn a_long_inline_window_does_not_lengthen_the_quarantine_of_a_configured_policy() {
     let dir = tempfile::tempdir().unwrap();
     let mut set = short_windows();
-    let short = ratelimit_core::policy::Limit::from_millis(1, 1).unwrap();
+    let short = Limit::from_millis(1, 1).unwrap();
     set.policies.get_mut("short").unwrap().limits = short.into();
     let engine = open_with(dir.path(), &set);
     check_hourly(&engine, "one").unwrap();
