@@ -304,7 +304,7 @@ fn reports_invalid_names_and_overrides() {
         "5:16: error: `override` must be a limit or an array of limits, not an integer | `max_policies` belongs at the top level",
     ]);
     assert_diagnostics(&overrides("\"ip:10.*.7\" = \"2/s\"\n\"ip:10.*\" = \"2/s\"\n'5\\*' = \"2/s\""), &[
-        "4:1: warning: a `*` inside a pattern matches only a literal `*` | only a final `*` is a wildcard; if your checks send...",
+        "4:1: warning: a `*` inside a pattern matches only a literal `*`, so the limiter refuses it unless it is active already | only a final `*` is a wildcard; if your checks send...",
     ]);
     assert_diagnostics(&overrides(&format!("{} = \"1/s\"", "k".repeat(257))), &[
         "4:1: error: invalid file override: the pattern is 257 bytes long; the maximum is 256",

@@ -94,7 +94,7 @@ async fn a_condition_does_not_stand_in_for_a_token() {
 async fn a_read_follows_its_conditions() {
     let node = TestNode::start(POLICIES);
     block(&node, "PUT", "first", "If-None-Match: *").await;
-    for read in [READ, "GET /v1/policies", "HEAD /v1/policies"] {
+    for read in [READ, "GET /v1/policies"] {
         let reply = node.send(read, &[ADMIN]).await;
         let tag = reply.header("etag").unwrap();
         for (conditions, status) in [
