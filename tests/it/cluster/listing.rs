@@ -102,7 +102,8 @@ async fn every_key_is_listed_once_across_eviction_a_failover_and_a_restart() {
     let pro = KeyOverride::tier("pro");
     until_available(async || admin.set_override("plan", "paying", pro.clone()).await).await;
     for (key, used) in [(HOSTILE_KEY, 95), ("paying", 800)] {
-        until_available(async || admin.set_usage("plan", key, &[Some(used)]).await).await;
+        let used = [Some(used)];
+        until_available(async || admin.set_usage("plan", key, &used).literal(true).await).await;
         keys.push(key.to_owned());
     }
     keys.sort();
