@@ -113,9 +113,9 @@ impl UnsyncedGrants {
         }
 
         let can_be_dated = now.as_ms() <= self.allowed_until_ms.load(Ordering::Acquire);
-        // Most policies have short limits of their own, which saves the lookup. A restart would not
-        // quarantine a policy that is not in the record, so even a short override must be synced.
-        let is_recorded = is_unsynced(policy, &policy.limits)
+        // Most keys have short limits in the policy file, which saves the lookup. A restart would
+        // not quarantine a policy that is not in the record, so even a short override is synced.
+        let is_recorded = is_unsynced(policy, query.limits)
             || self
                 .longest_ttl_ms(query.id.policy_tag(), NEVER_MS)
                 .is_some();
