@@ -283,7 +283,7 @@ fn reset_says_what_it_has_not_done() {
         assert!(output.stderr.is_empty(), "{output:?}");
     }
 
-    server.json(&["block", "api", key]);
+    server.json(&["block", "api", key, "--literal"]);
     let output = server.ctl(&["reset", "api", key, "-o", "json"]);
     assert_eq!(json_of(&output)["cleared"], 3);
     assert!(text(&output.stderr).contains("still blocked"), "{output:?}");
@@ -377,7 +377,7 @@ fn keys_are_shown_as_in_the_console() {
         serde_json::from_str(include_str!("shown_keys.json")).unwrap();
     let server = InProcessNode::from_toml("policy.api.limit = '1/hour'");
     for (key, shown) in examples {
-        let blocked = server.ctl(&["block", "api", &key]);
+        let blocked = server.ctl(&["block", "api", &key, "--literal"]);
         let expected = format!("blocked key {shown} under policy api until it is unblocked\n");
         assert_eq!(text(&blocked.stdout), expected);
     }
@@ -399,7 +399,7 @@ fn different_keys_look_different_in_tables() {
     ];
     for key in keys {
         server.ctl(&["check", "api", key]);
-        server.json(&["block", "api", key]);
+        server.json(&["block", "api", key, "--literal"]);
         server.ctl(&["check", "api", key]);
     }
 
