@@ -161,29 +161,26 @@ fn first_catalog(
     // A restored data directory has promised the backup's version, and any other the newest version
     // of the release that created it.
     let cluster_version = engine.versions().promised();
-    let catalog = match backup::restored_policies(&**engine.store())? {
-        Some(restored) => {
-            let policies = ParsedPolicies::parse("the backup's policies", &restored.text)?;
-            Catalog::new(
-                PolicySetVersion(restored.version).max(PolicySetVersion::FIRST),
-                policies,
-                Author::Restore,
-                replicas,
-                cluster_version,
-            )
-        }
-        None => {
-            let file = file?;
-            check_file_overrides(&PolicySet::default(), &file.set, false)
-                .map_err(|error| StartError::Policies(error.into()))?;
-            Catalog::new(
-                PolicySetVersion::FIRST,
-                file,
-                author,
-                replicas,
-                cluster_version,
-            )
-        }
+    let catalog = if let Some(restored) = backup::restored_policies(&**engine.store())? {
+        let policies = ParsedPolicies::parse("the backup's policies", &restored.text)?;
+        Catalog::new(
+            PolicySetVersion(restored.version).max(PolicySetVersion::FIRST),
+            policies,
+            Author::Restore,
+            replicas,
+            cluster_version,
+        )
+    } else {
+        let file = file?;
+        check_file_overrides(&PolicySet::default(), &file.set, false)
+            .map_err(|error| StartError::Policies(error.into()))?;
+        Catalog::new(
+            PolicySetVersion::FIRST,
+            file,
+            author,
+            replicas,
+            cluster_version,
+        )
     };
     engine
         .store()
