@@ -17,6 +17,7 @@ use ratelimit_core::api::{ConnectError, Error, Stopwatch};
 use ratelimit_core::protocol::client::{
     ProvisionalDecisions, Request, RequestBody, Response, ResponseBody,
 };
+use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame;
 use ratelimit_core::types::NodeId;
 use tokio::sync::Notify;
@@ -37,6 +38,9 @@ const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A busy node answers something more often than this.
 const MAX_BUSY_SILENCE: Duration = Duration::from_secs(1);
+
+/// How long a node counts as flooded after it has refused a check of a hot key.
+const FLOOD_MEMORY: Duration = Duration::from_secs(1);
 
 /// How many requests in a row must time out before new calls stop waiting for a silent node.
 const TIMEOUTS_TO_OPEN_BREAKER: u8 = 3;
@@ -137,6 +141,8 @@ struct MultiplexerState {
     node: NodeId,
     /// When data last arrived from the node.
     last_heard: Duration,
+    /// Until then, the node counts as [flooded](Multiplexer::is_flooded).
+    flooded_until: Duration,
     /// Whether the node has responded to any request on the current stream.
     has_responded: bool,
     /// The requests that have timed out since the node last responded, recovered or reconnected.
@@ -163,6 +169,7 @@ impl Multiplexer {
                 draining: false,
                 node: NodeId::default(),
                 last_heard: Duration::ZERO,
+                flooded_until: Duration::ZERO,
                 has_responded: false,
                 timeouts: 0,
                 calls: CallSlab::new(max_pending),
@@ -214,6 +221,11 @@ impl Multiplexer {
     pub(super) fn awaits_response(&self) -> bool {
         let state = self.state.lock();
         !state.in_flight.is_empty() || state.calls.any_pending()
+    }
+
+    /// Returns whether the node has just refused a check because one key overloads it.
+    pub(super) fn is_flooded(&self, now: Duration) -> bool {
+        now < self.state.lock().flooded_until
     }
 
     /// Queues a request for the writer.
@@ -327,6 +339,9 @@ impl Multiplexer {
         state.last_heard = now;
         state.timeouts = 0;
         state.has_responded |= !responses.is_empty();
+        if responses.iter().any(refuses_hot_key) {
+            state.flooded_until = now + FLOOD_MEMORY;
+        }
         for response in responses.drain(..) {
             let MultiplexerState {
                 in_flight, calls, ..
@@ -550,6 +565,14 @@ impl MultiplexerState {
     }
 }
 
+fn refuses_hot_key(response: &Response) -> bool {
+    let ResponseBody::Decisions(results) = &response.body else {
+        return false;
+    };
+    let mut results = results.iter();
+    results.any(|result| matches!(result, Err(WireError::KeyOverloaded { .. })))
+}
+
 fn wake_all(wakers: impl IntoIterator<Item = Waker>) {
     wakers.into_iter().for_each(Waker::wake);
 }
@@ -645,7 +668,6 @@ mod tests {
     use bytes::Bytes;
     use futures_util::FutureExt;
     use ratelimit_core::protocol::client::{CheckRequest, WaitContext, WaitRequest};
-    use ratelimit_core::protocol::error::WireError;
 
     use super::super::send_queue::{Destination, MAX_COALESCED_CHECKS};
     use super::*;
@@ -699,6 +721,20 @@ mod tests {
                 assert_eq!(fails_open, !is_answering);
             }
         }
+    }
+
+    #[test]
+    fn a_node_counts_as_flooded_for_a_while_after_it_has_refused_a_hot_key() {
+        let mux = multiplexer(1);
+        for (error, is_flooded) in [
+            (WireError::KeyEmpty, false),
+            (WireError::KeyOverloaded { retry_ms: 1 }, true),
+        ] {
+            let body = ResponseBody::Decisions(vec![Err(error)]);
+            mux.deliver(NOW, &mut vec![Response { id: 1, body }], &mut Vec::new());
+            assert_eq!(mux.is_flooded(NOW), is_flooded);
+        }
+        assert!(!mux.is_flooded(NOW + FLOOD_MEMORY));
     }
 
     #[test]

@@ -19,6 +19,11 @@ const MAX_READ_CHUNKS: usize = 32;
 /// by an earlier one that waits for something slow, such as a disk.
 const MAX_FLUSH_DELAY: Duration = Duration::from_millis(5);
 
+/// The same for a [flooded](Multiplexer::is_flooded) node. All callers and all other nodes send a hot
+/// key to its one owner, so their packets take the time in which it could decide checks. The checks
+/// wait in its queue for about 100 ms anyway.
+const MAX_FLUSH_DELAY_IN_FLOOD: Duration = Duration::from_millis(20);
+
 /// The time after which the writer stops yielding. Eight yields take a fifth of this on an idle
 /// runtime, but could take milliseconds on a busy one.
 const MAX_YIELD_TIME: Duration = Duration::from_micros(100);
@@ -70,8 +75,13 @@ pub(super) async fn write_requests(
     let mut policy = FlushPolicy::Immediate;
     loop {
         if policy == FlushPolicy::FullFrame {
+            let max_delay = if multiplexer.is_flooded(multiplexer.now()) {
+                MAX_FLUSH_DELAY_IN_FLOOD
+            } else {
+                MAX_FLUSH_DELAY
+            };
             // On timeout, write whatever has accumulated.
-            timeout(MAX_FLUSH_DELAY, writable(policy)).await.ok();
+            timeout(max_delay, writable(policy)).await.ok();
         }
         writable(FlushPolicy::Immediate).await;
         if policy != FlushPolicy::Immediate {
