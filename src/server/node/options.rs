@@ -35,6 +35,7 @@ pub(crate) enum StartPhase {
 /// Options for starting a [`Node`](super::Node). `ratelimitd serve` fills them in from `node.toml`.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct NodeOptions {
     /// The QUIC listen address. Port 0 picks a free port.
     pub listen: SocketAddr,
