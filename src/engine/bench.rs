@@ -62,7 +62,7 @@ impl CommitBench {
             policy: &self.policy,
             limits: &self.policy.limits,
             budget: &crate::table::KeyBudget::new(),
-            held_tolerance: &crate::escrow::HeldTolerance::new(),
+            held_tolerance: &crate::table::HeldTolerance::new(),
             cost: 1,
             journaled: true,
             is_inline: false,

@@ -33,7 +33,6 @@ pub use self::claims::{Claim, Claims};
 pub use self::ledger::{DueReport, Ledger, ReportId};
 use self::ledger::{LockedLedger, NewGrant};
 pub use self::reports::receive_reports;
-pub(crate) use self::reserves::HeldTolerance;
 pub use self::reserves::Reserves;
 pub(crate) use self::terms::Terms;
 pub use self::terms::TermsByPolicy;

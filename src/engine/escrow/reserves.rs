@@ -9,10 +9,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
 
 use parking_lot::Mutex;
-use ratelimit_core::policy::Tolerance;
 use ratelimit_core::types::SlotTime;
 
 use super::claims::Claim;
@@ -24,32 +22,6 @@ use crate::storage::store::StoreError;
 
 /// The [`TermsByPolicy`] that the node holds, in `postcard`.
 const META_KEY: &str = "reserves";
-
-/// The tolerance whose reserve the decisions of one policy keep. They read it under the key's lock.
-#[derive(Debug)]
-pub(crate) struct HeldTolerance(AtomicU16);
-
-impl Default for HeldTolerance {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
-impl HeldTolerance {
-    pub(crate) const fn new() -> Self {
-        Self(AtomicU16::new(0))
-    }
-
-    #[inline]
-    pub(crate) fn get(&self) -> Option<Tolerance> {
-        self.0.load(Ordering::SeqCst).try_into().ok()
-    }
-
-    pub(crate) fn set(&self, tolerance: Option<Tolerance>) {
-        self.0
-            .store(tolerance.map_or(0, u16::from), Ordering::SeqCst);
-    }
-}
 
 /// The promises of this node, which survive a restart.
 #[derive(Debug)]

@@ -11,10 +11,10 @@ use ratelimit_core::types::{Slot, SlotSet, policy_tag};
 use crate::clock;
 use crate::engine::Engine;
 use crate::maintenance::pace::Pace;
+use crate::policy::registry::PolicyBounds;
 use crate::state::disk_space::KeyRoom;
 use crate::storage::store::DiskUsage;
 use crate::table::Census;
-use crate::telemetry::metrics::PolicyCounters;
 
 /// With room for fewer new keys than this, the disk is about to refuse those of the largest
 /// policies. An old estimate would take a policy with many short-lived keys for one of them.
@@ -72,7 +72,7 @@ impl CensusScope {
 struct Estimate {
     /// `None` for the inline policies, which come last and get all keys that are left.
     tag: Option<u32>,
-    counters: Arc<PolicyCounters>,
+    bounds: Arc<PolicyBounds>,
     keys: u64,
 }
 
@@ -117,7 +117,7 @@ impl BudgetUpdater {
             self.running = None;
             self.last_scope = None;
             for estimate in estimates(engine) {
-                estimate.counters.key_budget.correct(estimate.keys, 0);
+                estimate.bounds.key_budget.correct(estimate.keys, 0);
             }
         }
 
@@ -136,9 +136,9 @@ impl BudgetUpdater {
             } else {
                 room.small_policy
             };
-            estimate.counters.key_budget.set_disk_room(new_keys);
+            estimate.bounds.key_budget.set_disk_room(new_keys);
         }
-        self.log_refusals(engine, &estimates);
+        self.log_refusals(engine);
     }
 
     fn advance_census(&mut self, engine: &Engine, scope: CensusScope, pace: Pace) {
@@ -169,14 +169,16 @@ impl BudgetUpdater {
                 Some(tag) => keys_by_tag.remove(&tag).unwrap_or(0),
                 None => keys_by_tag.values().sum(),
             };
-            estimate.counters.key_budget.correct(estimate.keys, counted);
+            estimate.bounds.key_budget.correct(estimate.keys, counted);
         }
     }
 
-    fn log_refusals(&mut self, engine: &Engine, policies: &[Estimate]) {
-        let refusals = policies
-            .iter()
-            .map(|policy| policy.counters.new_keys_refused())
+    fn log_refusals(&mut self, engine: &Engine) {
+        let policies = engine.policies().current();
+        let configured = policies.all().map(|policy| &policy.counters);
+        let refusals: u64 = configured
+            .chain([engine.policies().inline_counters()])
+            .map(|counters| counters.new_keys_refused())
             .sum();
         let now = Duration::from_nanos(clock::mono_now().as_ns());
         if refusals > self.logged_refusals && self.log.check(now).is_some() {
@@ -197,7 +199,7 @@ impl BudgetUpdater {
 /// expired since the last census, and must be corrected before they cause a refusal.
 fn is_any_policy_half_full(engine: &Engine) -> bool {
     engine.policies().current().all().any(|active| {
-        let keys = active.counters.key_budget.keys();
+        let keys = active.bounds.key_budget.keys();
         let max_keys = active.policy.max_keys;
         max_keys.is_some_and(|max_keys| keys >= max_keys / 2)
     })
@@ -205,16 +207,16 @@ fn is_any_policy_half_full(engine: &Engine) -> bool {
 
 /// The current estimates of all configured policies, followed by that of the inline ones.
 fn estimates(engine: &Engine) -> Vec<Estimate> {
-    let estimate = |tag, counters: &Arc<PolicyCounters>| Estimate {
+    let estimate = |tag, bounds: &Arc<PolicyBounds>| Estimate {
         tag,
-        counters: Arc::clone(counters),
-        keys: counters.key_budget.keys(),
+        bounds: Arc::clone(bounds),
+        keys: bounds.key_budget.keys(),
     };
     let policies = engine.policies().current();
     let configured = policies
         .all()
-        .map(|policy| estimate(Some(policy_tag(policy.hash)), &policy.counters));
-    let inline = estimate(None, engine.policies().inline_counters());
+        .map(|policy| estimate(Some(policy_tag(policy.hash)), &policy.bounds));
+    let inline = estimate(None, engine.policies().inline_bounds());
     configured.chain([inline]).collect()
 }
 
@@ -292,7 +294,7 @@ mod tests {
                 .current()
                 .named("bounded")
                 .unwrap()
-                .counters
+                .bounds
                 .key_budget
                 .keys(),
             50

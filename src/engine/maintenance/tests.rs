@@ -70,7 +70,7 @@ impl Node {
 
     fn estimated_keys(&self) -> u64 {
         let policies = self.engine.policies().current();
-        policies.named("api").unwrap().counters.key_budget.keys()
+        policies.named("api").unwrap().bounds.key_budget.keys()
     }
 }
 

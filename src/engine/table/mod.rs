@@ -16,6 +16,7 @@
 //! | [`cursor`] | walking through the table in short steps |
 //! | [`sweep`], [`evictor`] | dropping expired states, and evicting live ones to the store |
 //! | [`key_budget`], [`census`] | bounding and counting each policy's keys |
+//! | [`held_tolerance`] | the reserve that each policy's decisions keep |
 //! | [`key_search`] | finding a key that is in no index |
 //! | [`persistence`] | copying states to and from the store and other nodes |
 //! | [`codec`] | binary formats |
@@ -39,6 +40,7 @@ pub mod codec;
 mod commit;
 mod cursor;
 mod evictor;
+mod held_tolerance;
 pub(crate) mod key;
 mod key_budget;
 mod key_search;
@@ -63,6 +65,7 @@ pub(crate) mod visits;
 pub(crate) use census::Census;
 pub(crate) use commit::TakenCommit;
 pub(crate) use evictor::TableCapacity;
+pub(crate) use held_tolerance::HeldTolerance;
 pub(crate) use key::LockedKey;
 pub(crate) use key_budget::KeyBudget;
 pub(crate) use key_search::KeySearch;

@@ -10,8 +10,8 @@ use ratelimit_core::protocol::client::WireBlock;
 use ratelimit_core::protocol::error::KeyRefusal;
 use ratelimit_core::types::{Grant, RefundTag, ReservationId, SlotTime, StateId};
 
+use super::held_tolerance::HeldTolerance;
 use super::key_budget::KeyBudget;
-use crate::escrow::HeldTolerance;
 
 /// Identifies a key's state and the limits that apply to it.
 #[derive(Debug, Clone, Copy)]

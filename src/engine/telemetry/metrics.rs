@@ -7,9 +7,7 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::telemetry::HistogramSnapshot;
 use strum::{IntoStaticStr, VariantArray};
 
-use crate::escrow::HeldTolerance;
 use crate::response::CheckResult;
-use crate::table::KeyBudget;
 
 /// Why a request was answered by `on_failure` instead of by its counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
@@ -140,8 +138,6 @@ impl EngineCounters {
 /// The counters behind [`PolicyMetrics`]. They survive policy reloads.
 #[derive(Debug, Default)]
 pub(crate) struct PolicyCounters {
-    pub(crate) key_budget: KeyBudget,
-    pub(crate) held_tolerance: HeldTolerance,
     allowed: AtomicU64,
     from_memory: AtomicU64,
     denied: AtomicU64,

@@ -52,7 +52,7 @@ async fn a_paused_inline_key_counts_against_the_key_budget() {
     let engine = open_engine(&options(None, NodeRole::Standalone), &with_inline_limits()).unwrap();
     engine
         .policies()
-        .inline_counters()
+        .inline_bounds()
         .key_budget
         .set_disk_room(Some(1));
     let pause = |key| {

@@ -22,10 +22,19 @@ use crate::clock::boot_now_ms;
 use crate::escrow::Terms;
 use crate::policy::credentials::{CredentialMarks, CredentialPolicies};
 use crate::response::{CommitBarrier, FailsOpen};
+use crate::table::{HeldTolerance, KeyBudget};
 use crate::telemetry::metrics::{PolicyCounters, PolicyMetrics};
 
 /// The metric label that all inline policies share. It is not a valid policy name.
 pub const INLINE_POLICIES_LABEL: &str = "(inline)";
+
+/// What bounds the decisions of a policy, besides its limits. It changes while the policy is active,
+/// and survives reloads, so a check that still uses an old snapshot sees every change.
+#[derive(Debug, Default)]
+pub(crate) struct PolicyBounds {
+    pub(crate) key_budget: KeyBudget,
+    pub(crate) held_tolerance: HeldTolerance,
+}
 
 /// A policy that is ready for checks.
 #[derive(Debug, Clone)]
@@ -51,6 +60,8 @@ pub struct ActivePolicy {
     /// at version 2 hides only some keys of a marked policy, and one at version 1 may have lost a
     /// `secret_keys = false`, which returns during the upgrade.
     pub(crate) conceals_from: ClusterVersion,
+    /// All inline policies share the same bounds.
+    pub(crate) bounds: Arc<PolicyBounds>,
     /// All inline policies share one set of counters.
     pub(crate) counters: Arc<PolicyCounters>,
     /// A copy of the policy's exact file overrides, in which a key is found faster if they are many.
@@ -77,6 +88,7 @@ impl ActivePolicy {
             has_concurrency_limit,
             is_secret_by_default: false,
             conceals_from: ClusterVersion::OLDEST,
+            bounds: Arc::default(),
             counters: Arc::default(),
             exact,
             exact_keys,
@@ -313,6 +325,8 @@ pub struct PolicyRegistry {
     hasher: KeyHasher,
     current: ArcSwap<PolicySnapshot>,
     /// Shared by all inline policies, because there is no bound on their names.
+    inline_bounds: Arc<PolicyBounds>,
+    /// Shared in the same way.
     inline_counters: Arc<PolicyCounters>,
     /// By name, even if no such policy is active. Locked while the policies are replaced.
     held_tolerances: Mutex<BTreeMap<String, Tolerance>>,
@@ -323,6 +337,7 @@ impl PolicyRegistry {
         Self {
             hasher,
             current: ArcSwap::default(),
+            inline_bounds: Arc::default(),
             inline_counters: Arc::default(),
             held_tolerances: Mutex::default(),
         }
@@ -357,7 +372,7 @@ impl PolicyRegistry {
         *held = tolerances;
         for active in self.current().all() {
             let tolerance = held.get(&active.name).copied();
-            active.counters.held_tolerance.set(tolerance);
+            active.bounds.held_tolerance.set(tolerance);
         }
     }
 
@@ -369,6 +384,7 @@ impl PolicyRegistry {
         for (name, policy) in &set.policies {
             let mut active = ActivePolicy::new(name, policy.clone(), false, &self.hasher);
             if let Some(old) = previous.by_name.get(name) {
+                active.bounds = Arc::clone(&old.bounds);
                 active.counters = Arc::clone(&old.counters);
                 if old.policy.shadow_limits == policy.shadow_limits
                     && old.policy.tier_shadow_limits == policy.tier_shadow_limits
@@ -376,7 +392,7 @@ impl PolicyRegistry {
                     active.trial_started_ms = old.trial_started_ms;
                 }
             }
-            active.counters.held_tolerance.set(held.get(name).copied());
+            active.bounds.held_tolerance.set(held.get(name).copied());
             by_name.insert(name.clone(), Arc::new(active));
         }
         let mut snapshot = PolicySnapshot {
@@ -409,8 +425,14 @@ impl PolicyRegistry {
     /// Creates an inline policy. It is not registered, so no request can find it by name.
     pub(crate) fn new_inline(&self, name: &str, policy: Policy) -> Arc<ActivePolicy> {
         let mut active = ActivePolicy::new(name, policy, true, &self.hasher);
+        active.bounds = Arc::clone(&self.inline_bounds);
         active.counters = Arc::clone(&self.inline_counters);
         Arc::new(active)
+    }
+
+    /// The bounds that all inline policies share.
+    pub(crate) const fn inline_bounds(&self) -> &Arc<PolicyBounds> {
+        &self.inline_bounds
     }
 
     /// The counters that all inline policies share.

@@ -112,7 +112,7 @@ impl Harness {
             policy: &ratelimit_core::policy::Policy::new(self.limits.clone()),
             limits: &self.limits,
             budget: &crate::table::KeyBudget::new(),
-            held_tolerance: &crate::escrow::HeldTolerance::new(),
+            held_tolerance: &crate::table::HeldTolerance::new(),
             cost: 1,
             journaled: true,
             is_inline: false,

@@ -70,7 +70,7 @@ pub(super) fn is_granted(outcome: CheckOutcome) -> bool {
 /// A journaled query for one permit.
 pub(super) fn query(limits: &Limits, id: StateId) -> KeyQuery<'_> {
     static BUDGET: crate::table::KeyBudget = crate::table::KeyBudget::new();
-    static NO_RESERVE: crate::escrow::HeldTolerance = crate::escrow::HeldTolerance::new();
+    static NO_RESERVE: crate::table::HeldTolerance = crate::table::HeldTolerance::new();
     static POLICY: LazyLock<Policy> = LazyLock::new(|| Policy::new(Limits::UNLIMITED));
     KeyQuery {
         id,
