@@ -15,7 +15,8 @@ use ratelimit_core::policy::ALLOWANCES;
 use ratelimit_core::types::{Slot, SlotArray, SlotSet, SlotTime};
 use serde::{Deserialize, Serialize};
 
-use super::terms::{Terms, TermsByPolicy};
+use super::terms::TermsByPolicy;
+use crate::policy::terms::Terms;
 
 /// Where and how a node is answering from memory, or means to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -34,7 +34,6 @@ pub use self::ledger::{DueReport, Ledger, ReportId};
 use self::ledger::{LockedLedger, NewGrant};
 pub use self::reports::receive_reports;
 pub use self::reserves::Reserves;
-pub(crate) use self::terms::Terms;
 pub use self::terms::TermsByPolicy;
 use crate::request::check::{ResolvedCheck, from_verdict};
 use crate::response::{CheckMode, PendingDecision};

@@ -11,11 +11,11 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{Slot, StateId, policy_tag};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use crate::policy::registry::PolicyRegistry;
 use crate::state::state_store::StateStore;
 use crate::storage::store::StoreError;
 use crate::table::{IndexQuery, Property, SlotReader};
@@ -93,9 +93,9 @@ impl CredentialPolicies {
         self.changed.notified().await;
     }
 
-    /// Adds marks, and applies them to `registry`. Blocks for a synced write if any is new.
+    /// Adds marks. If any is new, calls `apply` and then blocks for a synced write.
     #[cold]
-    pub(crate) fn add(&self, new: &CredentialMarks, registry: &PolicyRegistry) {
+    pub(crate) fn add(&self, new: &CredentialMarks, hasher: &KeyHasher, apply: impl FnOnce()) {
         if self.marks().includes(new) {
             return;
         }
@@ -111,14 +111,14 @@ impl CredentialPolicies {
         };
         // This cannot wait for the background search, because a check hides its key at once.
         for name in new.secret.difference(&old.secret) {
-            if self.stores_text(registry.hasher().policy(name)) {
+            if self.stores_text(hasher.policy(name)) {
                 marks.exposed.insert(name.clone());
             }
         }
 
         let encoded = marks.encode();
         self.marks.store(Arc::new(marks));
-        registry.apply_marks(self);
+        apply();
         self.changed.notify_one();
         // The fail-stop latch logs any failure, and the check then reports it.
         self.states.put_meta(META_KEY, &encoded).ok();

@@ -68,7 +68,9 @@ impl Resolver {
 
     /// Makes the keys of the marked policies secret. Blocks for a synced write if any mark is new.
     pub fn add_credential_marks(&self, marks: &CredentialMarks) {
-        self.credential_policies.add(marks, &self.policies);
+        let credentials = &self.credential_policies;
+        let apply = || self.policies.apply_marks(credentials);
+        credentials.add(marks, self.policies.hasher(), apply);
     }
 
     /// Resolves once a mark has been added. For one waiter. Cancel safe.

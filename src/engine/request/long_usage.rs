@@ -1,27 +1,19 @@
 //! Answers [`ListFilter::LongUsage`](ratelimit_core::protocol::listing::ListFilter::LongUsage).
 
 use ratelimit_algorithm::{CalendarTime, CounterSpec, KeyState, LimitContext};
-use ratelimit_core::policy::{Limit, Limits, Policy};
 use ratelimit_core::protocol::client::ResponseBody;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::listing::{ListEntry, ListRequest, WireUsageEntry, cursor_at};
 use ratelimit_core::types::{SlotTime, StateId, policy_tag};
 
+use crate::policy::long_limits::{DAY_MS, long_limits};
 use crate::policy::registry::ActivePolicy;
 use crate::request::key_access::{KeyAccess, NotExecuted};
 use crate::state::state_store::StateStore;
 use crate::table::KeySearch;
 
-const DAY_MS: u64 = 86_400_000;
-
 /// A page ends with the stripe in which it has looked at this many keys.
 const MAX_VISITS: usize = if cfg!(test) { 64 } else { 200_000 };
-
-/// The limits of `policy` whose window, refill or period is a day or more.
-pub(crate) fn long_limits(policy: &Policy) -> impl Iterator<Item = Limit> {
-    let limits = policy.all_limits().flat_map(Limits::as_slice).copied();
-    limits.filter(|limit| limit.window_ms() >= DAY_MS)
-}
 
 /// Searches the slots of `request` that this node serves. Blocks.
 pub(super) fn page(

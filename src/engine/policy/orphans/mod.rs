@@ -14,7 +14,7 @@ use ratelimit_core::protocol::client::ResponseBody;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::listing::{ListEntry, ListFilter, ListRequest, OverrideFilter};
 
-use crate::request::long_usage::long_limits;
+use crate::policy::long_limits::long_limits;
 
 /// A refusal describes this many causes. The rest are counted.
 const MAX_DESCRIBED: usize = 3;

@@ -19,8 +19,8 @@ use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{ClusterVersion, KeyHash, RawKeyHash, Slot};
 
 use crate::clock::boot_now_ms;
-use crate::escrow::Terms;
 use crate::policy::credentials::{CredentialMarks, CredentialPolicies};
+use crate::policy::terms::Terms;
 use crate::response::{CommitBarrier, FailsOpen};
 use crate::table::{HeldTolerance, KeyBudget};
 use crate::telemetry::metrics::{PolicyCounters, PolicyMetrics};
