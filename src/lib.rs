@@ -102,7 +102,7 @@
 //! | `src/engine/policy`, `src/engine/request` | A request is decided under its key's limits, and waits for a commit as durable as its policy demands. |
 //! | `src/engine/storage` | A change is in the commit that its caller waits for. |
 //! | `src/engine/response.rs` | No grant that has a commit is released before that is durable. |
-//! | `src/engine/escrow`, `src/cluster/escrow`, `src/core/policy/tolerance.rs` | The grants from memory that no commit has yet fit into the reserve that every decision keeps. |
+//! | `src/engine/escrow`, `src/engine/reports.rs`, `src/cluster/escrow`, `src/core/policy/tolerance.rs` | The grants from memory that no commit has yet fit into the reserve that every decision keeps. |
 //! | `src/engine/clock`, `src/engine/state` | A step of the wall clock ends neither a window nor a calendar period early. |
 //! | `src/engine/recovery`, `src/engine/backup` | After a crash, counts are replayed from the WAL. A key whose counts may be lost, or stale after a restore, grants nothing until they have expired. |
 //! | `src/cluster/replication` | A commit is durable only once a quorum of its slot's replicas has it. |

@@ -18,6 +18,7 @@
 //! | [`recovery`] | start-up, also after a crash or a power loss |
 //! | [`slots`] | what consensus decides: freeze, install, serve and follow |
 //! | [`escrow`] | answering from memory, under a policy with a tolerance |
+//! | [`reports`] | counting what replicas have answered from memory |
 //! | [`maintenance`] | checkpoints, sweeps and key budgets, in the background |
 //! | [`backup`] | copying the rows to a file, and building a data directory from one |
 //! | [`telemetry`] | metrics, hot keys and recent denials |
@@ -51,6 +52,7 @@ mod options;
 pub mod platform;
 mod policy;
 pub mod recovery;
+mod reports;
 mod request;
 mod response;
 pub mod slots;
@@ -76,6 +78,7 @@ pub use self::policy::registry::INLINE_POLICIES_LABEL;
 pub use self::policy::resolver::Resolver;
 pub use self::recovery::incomplete::StoredSlotState;
 pub use self::recovery::startup::{ClusterHooks, OpenedStore, open_store};
+pub use self::reports::receive_reports;
 pub use self::request::check::OnEvicted;
 pub use self::request::wait::{NoRoom, WaitMetrics, WaitPermit, WaitQueues, WaitRefusals};
 pub use self::response::{

@@ -9,8 +9,8 @@ use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, RequestBody, ResponseBody
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::report::{Report, ReportOutcome};
 use ratelimit_core::types::{NodeId, Slot};
-use ratelimit_engine::escrow::{DueReport, MAX_REPORT_DELAY_MS, receive_reports};
-use ratelimit_engine::{Engine, clock};
+use ratelimit_engine::escrow::{DueReport, MAX_REPORT_DELAY_MS};
+use ratelimit_engine::{Engine, clock, receive_reports};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

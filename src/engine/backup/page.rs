@@ -15,7 +15,7 @@ use super::MARKS_ROW;
 use crate::clock;
 use crate::engine::Engine;
 use crate::error::lost_overrides_hint;
-use crate::request::secret_keys::conceal_slot;
+use crate::maintenance::secret_keys::conceal_slot;
 use crate::response::{CommitBarrier, CommitStatus, GrantTracker as _};
 use crate::storage::store::StoreError;
 use crate::table::FuzzySnapshot;

@@ -5,14 +5,14 @@
 //!
 //! - **E1** Every decision, by the owner or from a copy, is made against L − 3 A. See [`reserves`].
 //! - **E2** A replica may grant from its own copy, however old, if this cost and its grants that the
-//!   copy lacks are at most A together. See [`ledger`], and [`reports`] for the owner's part.
+//!   copy lacks are at most A together. See [`ledger`], and [`reports`](crate::reports) for the
+//!   owner's part.
 //! - **E3** At most three processes use the allowances within one window. See [`claims`].
 //!
 //! `src/docs/internals/tolerance.md` has the proof. The cluster crate carries the messages.
 
 mod claims;
 mod ledger;
-mod reports;
 mod reserves;
 mod terms;
 #[cfg(test)]
@@ -32,7 +32,6 @@ use self::claims::Confirmed;
 pub use self::claims::{Claim, Claims};
 pub use self::ledger::{DueReport, Ledger, ReportId};
 use self::ledger::{LockedLedger, NewGrant};
-pub use self::reports::receive_reports;
 pub use self::reserves::Reserves;
 pub use self::terms::TermsByPolicy;
 use crate::request::check::{ResolvedCheck, from_verdict};

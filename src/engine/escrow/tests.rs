@@ -12,12 +12,12 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::report::ReportOutcome;
 use ratelimit_core::types::{Position, Slot, SlotSet, SlotTime};
 
-use super::{Claim, Claims, TermsByPolicy, receive_reports};
+use super::{Claim, Claims, TermsByPolicy};
 use crate::state::clock_stamp;
 use crate::storage::memory::MemoryStore;
 use crate::storage::store::Store as _;
 use crate::test_util::{evict_all, open_on};
-use crate::{CheckMode, Engine, OnEvicted, clock};
+use crate::{CheckMode, Engine, OnEvicted, clock, receive_reports};
 
 /// Each allowance is 2.
 const POLICIES: &str = r#"

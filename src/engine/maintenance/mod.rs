@@ -7,6 +7,7 @@
 mod checkpointer;
 mod key_budgets;
 mod pace;
+pub(crate) mod secret_keys;
 #[cfg(test)]
 mod tests;
 
@@ -22,7 +23,7 @@ use crate::engine::Engine;
 use crate::maintenance::checkpointer::{Checkpointer, Tick};
 use crate::maintenance::key_budgets::BudgetUpdater;
 use crate::maintenance::pace::Pace;
-use crate::request::secret_keys::conceal_slot;
+use crate::maintenance::secret_keys::conceal_slot;
 use crate::state::clock_stamp;
 use crate::state::state_store::Wakeup;
 use crate::storage::store::StoreOp;

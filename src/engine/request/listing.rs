@@ -351,7 +351,7 @@ impl<'a> Listing<'a> {
 }
 
 /// Returns the ids of the selected rows in a range.
-pub(super) fn stored_ids(
+pub(crate) fn stored_ids(
     states: &StateStore,
     reader: &SlotReader<'_>,
     slot: Slot,

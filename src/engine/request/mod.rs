@@ -9,7 +9,6 @@
 //! - [`recorder`] counts each decision in the statistics.
 //! - [`listing`] builds one page of overrides or usage.
 //! - [`long_usage`] finds out whether a policy has usage that would take a day or more to expire.
-//! - [`secret_keys`] replaces the stored text of keys that have become secret.
 //! - [`status`] describes a key or a policy to an admin.
 
 pub(crate) mod check;
@@ -19,7 +18,6 @@ pub(crate) mod key_access;
 pub(crate) mod listing;
 pub(crate) mod long_usage;
 pub(crate) mod recorder;
-pub(crate) mod secret_keys;
 pub(crate) mod shadow;
 pub(crate) mod status;
 pub(crate) mod wait;

@@ -14,7 +14,7 @@ use ratelimit_core::protocol::listing::{
 use ratelimit_core::types::{Slot, SlotSet};
 
 use crate::engine::NO_CLUSTER;
-use crate::request::secret_keys::conceal_slot;
+use crate::maintenance::secret_keys::conceal_slot;
 use crate::storage::memory::MemoryStore;
 use crate::test_util::{options, policies};
 use crate::{Engine, NodeRole, OnEvicted, open_store};

@@ -18,9 +18,9 @@ use ratelimit_core::protocol::hello::Welcome;
 use ratelimit_core::protocol::provisional::NeededCommit;
 use ratelimit_core::runtime::containment::Critical;
 use ratelimit_core::types::{NodeId, SLOT_COUNT};
-use ratelimit_engine::escrow::receive_reports;
 use ratelimit_engine::{
-    CheckMode, CommitBarrier, CommitStatus, Engine, GrantTracker, OnEvicted, PendingDecision, clock,
+    CheckMode, CommitBarrier, CommitStatus, Engine, GrantTracker, OnEvicted, PendingDecision,
+    clock, receive_reports,
 };
 
 use super::certificates::Certificates;

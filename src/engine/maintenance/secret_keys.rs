@@ -27,7 +27,7 @@ pub(crate) fn conceal_slot(engine: &Engine, slot: Slot) -> Result<(), NotExecute
 
 fn conceal_keys(engine: &Engine, slot: Slot, policy: &ActivePolicy) -> Result<(), NotExecuted> {
     let states = engine.states();
-    let keys = engine.commands().keys;
+    let keys = engine.keys();
     let hasher = engine.policies().hasher();
     keys.check_slot_available(slot)?;
     let with_text = IndexQuery {

@@ -1,4 +1,4 @@
-//! The owner's part of rule E2: counting what replicas have granted from memory.
+//! The owner's part in the [escrow](crate::escrow): counting what replicas have granted from memory.
 
 use std::sync::Arc;
 use std::time::Duration;
