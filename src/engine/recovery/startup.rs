@@ -109,7 +109,7 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
         has_store: info.persistent,
     };
     let table = Table::new(capacity, 1, info.node, Arc::clone(&slot_clocks));
-    table.set_version_gate(&versions);
+    table.set_versions(versions.node_versions());
     load_manifests(&table, &*store)?;
     let (mut report, slot_clock) = load_states(&table, &*store, options.max_clock_error)?;
     report.remounted = resume_unsynced(&table, &*store, &info)?;

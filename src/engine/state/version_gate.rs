@@ -10,7 +10,6 @@
 //! node has promised it, so a node may store whatever it receives.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
 
 use parking_lot::Mutex;
 use ratelimit_core::types::{ClusterVersion, VersionRange};
@@ -20,6 +19,7 @@ use crate::options::{EngineOptions, NodeRole};
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::open::ensure_supported;
 use crate::storage::store::Store;
+use crate::table::NodeVersions;
 
 /// Metadata key of the active version (a little-endian `u16`), which recovery needs before the
 /// catalog is loaded. It is absent at the oldest version.
@@ -43,10 +43,9 @@ impl From<PromiseError> for EngineError {
 /// Says which encodings a node may use. No version ever goes down.
 #[derive(Debug)]
 pub struct VersionGate {
-    supported: ClusterVersion,
+    versions: Arc<NodeVersions>,
     /// Locked while a version is being stored.
     promised: Mutex<ClusterVersion>,
-    active: AtomicU16,
     store: Arc<dyn Store>,
     fail_stop: Arc<FailStop>,
 }
@@ -77,9 +76,8 @@ impl VersionGate {
             }
         };
         Ok(Arc::new(Self {
-            supported: options.supported_version,
+            versions: Arc::new(NodeVersions::new(options.supported_version, active)),
             promised: Mutex::new(promised),
-            active: AtomicU16::new(active.0),
             store: Arc::clone(store),
             fail_stop: Arc::clone(fail_stop),
         }))
@@ -88,17 +86,22 @@ impl VersionGate {
     /// A gate without a disk, at which `version` is active.
     #[cfg(any(test, feature = "test-util"))]
     pub fn in_memory(version: ClusterVersion) -> Arc<Self> {
+        let supported = version.max(ClusterVersion::NEWEST);
         Arc::new(Self {
-            supported: version.max(ClusterVersion::NEWEST),
+            versions: Arc::new(NodeVersions::new(supported, version)),
             promised: Mutex::new(version),
-            active: AtomicU16::new(version.0),
             store: Arc::new(crate::storage::memory::MemoryStore::volatile()),
             fail_stop: Arc::new(FailStop::new()),
         })
     }
 
-    pub const fn supported(&self) -> ClusterVersion {
-        self.supported
+    /// The part that the table reads.
+    pub(crate) const fn node_versions(&self) -> &Arc<NodeVersions> {
+        &self.versions
+    }
+
+    pub fn supported(&self) -> ClusterVersion {
+        self.versions.supported()
     }
 
     pub fn promised(&self) -> ClusterVersion {
@@ -107,20 +110,20 @@ impl VersionGate {
 
     #[inline]
     pub fn active(&self) -> ClusterVersion {
-        ClusterVersion(self.active.load(Ordering::Acquire))
+        self.versions.active()
     }
 
     pub fn range(&self) -> VersionRange {
         VersionRange {
             promised: self.promised(),
-            supported: self.supported,
+            supported: self.supported(),
         }
     }
 
     /// Durably rules out every release that does not support `version`. Blocks on the disk if the
     /// promise is new, which happens once per upgrade.
     pub fn promise(&self, version: ClusterVersion) -> Result<(), PromiseError> {
-        if version > self.supported {
+        if version > self.supported() {
             return Err(PromiseError::Unsupported(version));
         }
         let mut promised = self.promised.lock();
@@ -148,7 +151,7 @@ impl VersionGate {
                 .store
                 .put_meta(ACTIVE_VERSION_KEY, &version.0.to_le_bytes());
             stored.map_err(|error| self.fail_stop.trip(error))?;
-            self.active.store(version.0, Ordering::Release);
+            self.versions.set_active(version);
         }
         Ok(())
     }

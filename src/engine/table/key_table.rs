@@ -16,6 +16,7 @@ use super::stripe::memory::TableMemory;
 use super::stripe::slot_states::STRIPE_COUNT;
 use super::stripes::Stripes;
 use super::system_rows::SystemRows;
+use super::versions::NodeVersions;
 
 /// The table's size and activity since the start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -82,12 +83,12 @@ impl Table {
     }
 
     /// Lets the table write the rows of later cluster versions, once those are active. Call it once.
-    pub(crate) fn set_version_gate(&self, versions: &Arc<crate::VersionGate>) {
+    pub(crate) fn set_versions(&self, versions: &Arc<NodeVersions>) {
         let is_first = self.facts.versions.set(Arc::clone(versions)).is_ok();
-        assert!(is_first, "the table already has a version gate");
+        assert!(is_first, "the table already has its versions");
         #[cfg(any(test, feature = "test-util"))]
         for mut stripe in self.stripes.lock_each() {
-            stripe.set_version_gate(versions);
+            stripe.set_versions(versions);
         }
     }
 

@@ -19,7 +19,7 @@
 //! | [`held_tolerance`] | the reserve that each policy's decisions keep |
 //! | [`key_search`] | finding a key that is in no index |
 //! | [`persistence`] | copying states to and from the store and other nodes |
-//! | [`codec`] | binary formats |
+//! | [`codec`], [`versions`] | binary formats, and which of them may be written |
 //!
 //! # Invariants
 //!
@@ -59,6 +59,7 @@ mod sync;
 pub mod system_rows;
 #[cfg(test)]
 mod tests;
+mod versions;
 #[cfg(test)]
 pub(crate) mod visits;
 
@@ -86,5 +87,6 @@ pub(crate) use stripe::prefetch::prefetch_str;
 pub(crate) use stripe::slot_states::NotInstalled;
 pub(crate) use stripe::tenure::Tenure;
 pub(crate) use sweep::{Sweep, SweepBudget};
+pub(crate) use versions::NodeVersions;
 
 pub(crate) use ratelimit_algorithm::reservation::ReservationRequest;

@@ -4,8 +4,6 @@
 //! Like any new row, it is always read, but written only once its version is active. Both report to
 //! the simulator, which checks that the node has promised that version.
 
-use std::sync::Weak;
-
 use ratelimit_algorithm::KeyState;
 use ratelimit_algorithm::encoding::{put_state, read_state};
 use ratelimit_algorithm::reservation::Reservations;
@@ -13,15 +11,14 @@ use ratelimit_core::runtime::simulation::{self, EncodingEvent};
 use ratelimit_core::types::{ByteReader, ClusterVersion, MalformedBytes, StateId};
 
 use super::{DecodedState, build_row, put_reservations, read_reservations};
-use crate::VersionGate;
+use crate::table::versions::NodeVersions;
 
 /// Far from the real formats, so that it need not move when one is added.
 pub(super) const FORMAT: u8 = 200;
 
 /// Whether this row may be written: no release that lacks it can open or receive it any more.
-pub(crate) fn is_active(versions: &Weak<VersionGate>) -> bool {
-    let gate = versions.upgrade();
-    gate.is_some_and(|gate| gate.active() >= ClusterVersion::INVENTED)
+pub(crate) fn is_active(versions: Option<&NodeVersions>) -> bool {
+    versions.is_some_and(|versions| versions.active() >= ClusterVersion::INVENTED)
 }
 
 pub(crate) fn encode_row(id: StateId, state: &KeyState, reservations: &Reservations) -> Vec<u8> {

@@ -9,12 +9,12 @@ use ratelimit_core::policy::{Durability, Limits, MAX_UNSYNCED_WINDOW_MS, Toleran
 use ratelimit_core::types::{ClusterVersion, RefundTag, SlotTime};
 
 use super::unsynced::UnsyncedGrants;
-use crate::state::version_gate::VersionGate;
 use crate::table::commit::CommitSequencer;
 use crate::table::evictor::Evictor;
 use crate::table::query::{KeyQuery, KeyUnavailable};
 use crate::table::stripe::record_map::{RecordIndex, StateFlags};
 use crate::table::stripes::{StripeGuard, Stripes};
+use crate::table::versions::NodeVersions;
 
 /// What a node must be for a slot, so that it may use a key.
 #[derive(Debug, Clone, Copy)]
@@ -28,14 +28,14 @@ pub(in crate::table) enum SlotRole {
 #[derive(Debug, Default)]
 pub(in crate::table) struct NodeFacts {
     pub(in crate::table) wall_clock: OnceLock<Arc<dyn WallClock>>,
-    pub(in crate::table) versions: OnceLock<Arc<VersionGate>>,
+    pub(in crate::table) versions: OnceLock<Arc<NodeVersions>>,
     pub(in crate::table) unsynced: UnsyncedGrants,
 }
 
 impl NodeFacts {
     #[inline]
     pub(in crate::table) fn version(&self) -> ClusterVersion {
-        self.versions.get().map_or_default(|gate| gate.active())
+        self.versions.get().map_or_default(|it| it.active())
     }
 }
 

@@ -22,8 +22,6 @@ mod unsaved;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-#[cfg(any(test, feature = "test-util"))]
-use std::sync::Weak;
 
 use ratelimit_algorithm::encoding::{apply_delta, apply_state};
 use ratelimit_algorithm::reservation::Reservations;
@@ -44,7 +42,7 @@ use super::codec::{Row, decode_row, encode_row, is_live_at};
 use super::shadow_counts::ShadowCounts;
 use super::slot_clocks::SlotClocks;
 #[cfg(any(test, feature = "test-util"))]
-use crate::VersionGate;
+use super::versions::NodeVersions;
 
 /// Maximum number of rows processed per lock acquisition, which bounds how long checks can be
 /// blocked. Small in tests, to provoke interleavings.
@@ -88,9 +86,8 @@ pub(super) struct Stripe {
     /// The longest window of any state that has come from the store or from another node.
     longest_loaded_window_ms: u64,
     memory: Arc<TableMemory>,
-    /// Weak, because the gate keeps the store open.
     #[cfg(any(test, feature = "test-util"))]
-    versions: Weak<VersionGate>,
+    versions: Option<Arc<NodeVersions>>,
 }
 
 /// A key that has changed since the last commit.
@@ -127,13 +124,13 @@ impl Stripe {
             longest_loaded_window_ms: 0,
             memory,
             #[cfg(any(test, feature = "test-util"))]
-            versions: Weak::new(),
+            versions: None,
         }
     }
 
     #[cfg(any(test, feature = "test-util"))]
-    pub(super) fn set_version_gate(&mut self, versions: &Arc<VersionGate>) {
-        self.versions = Arc::downgrade(versions);
+    pub(super) fn set_versions(&mut self, versions: &Arc<NodeVersions>) {
+        self.versions = Some(Arc::clone(versions));
     }
 
     pub(super) const fn index(&self) -> usize {
@@ -527,7 +524,7 @@ impl Stripe {
     pub(super) fn encode_row(&self, record: &StateRecord) -> Vec<u8> {
         let reservations = self.reservations(record.id);
         #[cfg(any(test, feature = "test-util"))]
-        if invented::is_active(&self.versions) {
+        if invented::is_active(self.versions.as_deref()) {
             return invented::encode_row(record.id, &record.state, reservations);
         }
         encode_row(record.id, &record.state, reservations)
