@@ -34,7 +34,8 @@ use crate::request::listing::Listing;
 use crate::request::recorder::DecisionRecorder;
 use crate::request::shadow::try_shadow_limits;
 use crate::request::status;
-use crate::request::wait::{WaitQueues, Waiter};
+use crate::request::wait_queues::WaitQueues;
+use crate::request::waiter::Waiter;
 use crate::response::{
     CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, PendingDecision,
     PendingResponse,

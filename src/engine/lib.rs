@@ -80,7 +80,7 @@ pub use self::recovery::incomplete::StoredSlotState;
 pub use self::recovery::startup::{ClusterHooks, OpenedStore, open_store};
 pub use self::reports::receive_reports;
 pub use self::request::check::OnEvicted;
-pub use self::request::wait::{NoRoom, WaitMetrics, WaitPermit, WaitQueues, WaitRefusals};
+pub use self::request::wait_queues::{NoRoom, WaitMetrics, WaitPermit, WaitQueues, WaitRefusals};
 pub use self::response::{
     CheckMode, CheckResult, CommitBarrier, CommitStatus, FailsOpen, GrantTracker, OWNER_SILENT,
     OWNER_UNREACHABLE, PendingDecision, PendingResponse, TIMED_OUT,

@@ -13,7 +13,7 @@ use ratelimit_core::types::{
     ClusterVersion, Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId,
 };
 
-use crate::request::wait::WaitQueues;
+use crate::request::wait_queues::WaitQueues;
 use crate::state::quarantine::QuarantineManager;
 use crate::state::state_store::{StateStore, SurvivingRows};
 use crate::state::version_gate::VersionGate;

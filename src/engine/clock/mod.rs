@@ -2,8 +2,6 @@
 //!
 //! The comments use Linux's names for the clocks. [`platform`] has their equivalents on macOS.
 
-#[cfg(target_os = "linux")]
-pub(crate) mod sleep;
 pub(crate) mod wall;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

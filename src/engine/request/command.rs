@@ -24,7 +24,7 @@ use crate::request::explanation::explain;
 use crate::request::key_access::{KeyAccess, NotExecuted};
 use crate::request::recorder::DecisionRecorder;
 use crate::request::shadow::try_shadow_limits;
-use crate::request::wait::WaitQueues;
+use crate::request::wait_queues::WaitQueues;
 use crate::response::{CheckMode, CommitBarrier, PendingDecision, PendingResponse};
 use crate::table::{
     AppliedUpdate, KeyUpdate, KeyUsage, RequestKind, ReservationRequest, Table, key,

@@ -5,7 +5,7 @@
 //!   resolves the policy and builds the response.
 //! - [`key_access`] locks the key of such a command, after loading it if it was evicted.
 //! - [`explanation`] says what decides a key's limits, and how its next check would be decided.
-//! - [`wait`] queues the checks that wait for their turn.
+//! - [`waiter`] decides a check that waits for its turn in the [`wait_queues`].
 //! - [`recorder`] counts each decision in the statistics.
 //! - [`listing`] builds one page of overrides or usage.
 //! - [`long_usage`] finds out whether a policy has usage that would take a day or more to expire.
@@ -20,4 +20,6 @@ pub(crate) mod long_usage;
 pub(crate) mod recorder;
 pub(crate) mod shadow;
 pub(crate) mod status;
-pub(crate) mod wait;
+mod tentative_grants;
+pub(crate) mod wait_queues;
+pub(crate) mod waiter;

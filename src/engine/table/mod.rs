@@ -11,7 +11,6 @@
 //! | [`stripes`], [`stripe`] | the locks, and the data behind each |
 //! | [`slots`], [`slot_clocks`] | whether each slot is served, its clock and its log position |
 //! | [`quarantines`] | keys and slots that get no grants because their counts were lost |
-//! | [`shadow_counts`] | the counts of shadow limits, which are kept apart from all of the above |
 //! | [`system_rows`] | the cluster's own rows, which hold its policies |
 //! | [`cursor`] | walking through the table in short steps |
 //! | [`sweep`], [`evictor`] | dropping expired states, and evicting live ones to the store |
@@ -48,7 +47,6 @@ mod key_table;
 pub mod persistence;
 mod quarantines;
 mod query;
-mod shadow_counts;
 pub(crate) mod slot_clocks;
 mod slot_reader;
 mod slots;
@@ -80,10 +78,10 @@ pub(crate) use query::{
     AppliedUpdate, CheckOutcome, KeyDetails, KeyQuery, KeyUnavailable, KeyUpdate, KeyUsage,
     LayerChange, LimitDetails, NoVerdict, StampedVerdict, UpdateError, WaiterQuery,
 };
-pub(crate) use shadow_counts::RequestKind;
 pub(crate) use slot_reader::{KeyCopy, SlotReader};
 pub(crate) use stripe::key_index::{IdRange, IndexQuery, Property};
 pub(crate) use stripe::prefetch::prefetch_str;
+pub(crate) use stripe::shadow_counts::RequestKind;
 pub(crate) use stripe::slot_states::NotInstalled;
 pub(crate) use stripe::tenure::Tenure;
 pub(crate) use sweep::{Sweep, SweepBudget};

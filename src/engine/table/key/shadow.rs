@@ -7,8 +7,8 @@ use super::conversion;
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
 use crate::table::query::{KeyUpdate, LimitDetails};
-use crate::table::shadow_counts::{RequestKind, ShadowState};
 use crate::table::stripe::record_map::RecordIndex;
+use crate::table::stripe::shadow_counts::{RequestKind, ShadowState};
 
 /// Gives the key's shadow limits what they would inherit if they were enforced from now on, unless
 /// they are counting already. Must precede any change of the key's own counts, or the shadow

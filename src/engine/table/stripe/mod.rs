@@ -8,6 +8,7 @@
 //! | [`slot_states`] | whether each slot is served, its clock and its log position |
 //! | [`tenure`] | the tags that keep a refund from taking the permits of another grant |
 //! | [`quarantine_map`], [`system_row_map`] | quarantines, and the cluster's own rows |
+//! | [`shadow_counts`] | the counts of shadow limits, which are kept apart from all of the above |
 //! | [`memory`], [`prefetch`] | a stripe's size and address, which can be read without its lock |
 
 pub(super) mod key_index;
@@ -15,6 +16,7 @@ pub(super) mod memory;
 pub(super) mod prefetch;
 pub(super) mod quarantine_map;
 pub(super) mod record_map;
+pub(super) mod shadow_counts;
 pub(super) mod slot_states;
 pub(super) mod system_row_map;
 pub(super) mod tenure;
@@ -32,6 +34,7 @@ use self::key_index::KeyIndex;
 use self::memory::TableMemory;
 use self::quarantine_map::QuarantineMap;
 use self::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord, cell_hash, home_cell};
+use self::shadow_counts::ShadowCounts;
 use self::slot_states::SlotStates;
 use self::system_row_map::SystemRowMap;
 use self::unsaved::UnsavedKeys;
@@ -39,7 +42,6 @@ use super::codec::commit_record::{CommitEntry, EntryKind, GroupWriter, SingleBuc
 #[cfg(any(test, feature = "test-util"))]
 use super::codec::invented;
 use super::codec::{Row, decode_row, encode_row, is_live_at};
-use super::shadow_counts::ShadowCounts;
 use super::slot_clocks::SlotClocks;
 #[cfg(any(test, feature = "test-util"))]
 use super::versions::NodeVersions;

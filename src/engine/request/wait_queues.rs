@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 
 use ratelimit_config::WaitersConfig;
 
-use super::tentative::TentativeGrants;
+use super::tentative_grants::TentativeGrants;
 
 /// The wait queues of one node. A key has a queue only while it has waiters.
 #[derive(Debug, Default)]

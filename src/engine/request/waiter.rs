@@ -1,4 +1,10 @@
-//! One waiter, from its arrival to its answer.
+//! Waiters: checks and reservations that wait for their turn. The call that has waited longest goes
+//! first.
+//!
+//! No task runs a queue. Each waiter is a future that makes its own *attempts*: on arrival, while
+//! it is the head of its key's queue, and when its time is up. Only the head's attempt can count
+//! permits, and it does so with an ordinary check. So a queue affects who is granted, but never how
+//! much, and it need not be stored.
 
 use std::pin::pin;
 use std::slice;
@@ -13,12 +19,12 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{HumanDuration, MonoTime, StateId};
 use tokio::time::sleep;
 
-use super::queues::{Place, Rank};
 use crate::clock::mono_now;
 use crate::request::check::{Attempt, MAX_LOAD_ATTEMPTS, ResolvedCheck};
 use crate::request::command::{CommandHandler, granted_reservation, reservation_request};
 use crate::request::key_access::NotExecuted;
 use crate::request::shadow::try_shadow_limits;
+use crate::request::wait_queues::{Place, Rank};
 use crate::response::{PendingDecision, PendingResponse};
 use crate::state::state_store::StateUnavailable;
 use crate::table::{RequestKind, WaiterQuery};

@@ -7,6 +7,9 @@
 //! has no boot ID, so it treats every restart as a reboot and every crash as a power loss.
 
 #[cfg(target_os = "linux")]
+mod sleep;
+
+#[cfg(target_os = "linux")]
 pub use self::linux::*;
 #[cfg(not(target_os = "linux"))]
 pub use self::portable::*;
@@ -16,7 +19,7 @@ mod linux {
     use rustix::process::{Signal, set_parent_process_death_signal};
     use rustix::time::{ClockId, Timespec, clock_gettime};
 
-    use crate::clock::sleep::{Lead, SleepCounter};
+    use super::sleep::{Lead, SleepCounter};
 
     pub(crate) const IS_FOR_PRODUCTION: bool = true;
 

@@ -13,9 +13,9 @@ use ratelimit_algorithm::{KeyState, LimitContext, Verdict};
 use ratelimit_core::policy::{DenialCause, Limit, LimitKind, Limits};
 use ratelimit_core::types::{GrantedPermits, ReservationId, Slot, SlotTime, StateId};
 
-use super::query::KeyUpdate;
-use super::stripe::slot_states::STRIPE_COUNT;
+use super::slot_states::STRIPE_COUNT;
 use crate::clock::boot_now_ms;
+use crate::table::query::KeyUpdate;
 
 /// The memory of one stripe's shadow counts. In all, that is room for about 100,000 keys.
 const BUDGET_BYTES: u64 = (64 << 20) / STRIPE_COUNT as u64;
@@ -56,7 +56,7 @@ impl RequestKind {
 /// When they exceed their budget, the keys that are used least are forgotten. Those are also the
 /// least likely to reach a limit, so a flood of new keys does not hide the would-be denials.
 #[derive(Debug, Default)]
-pub(super) struct ShadowCounts {
+pub(in crate::table) struct ShadowCounts {
     /// `None` while there are no counts, as on most nodes.
     states: Option<Box<Cache<StateId, ShadowState, ByMemory>>>,
     /// When a key's counts were last forgotten, or left behind at another node, by the boot clock.
@@ -65,7 +65,12 @@ pub(super) struct ShadowCounts {
 
 impl ShadowCounts {
     /// Whether the key has counts under `limits`, from the trial that started at `started_ms`.
-    pub(super) fn is_counting(&self, id: StateId, limits: &Limits, started_ms: u64) -> bool {
+    pub(in crate::table) fn is_counting(
+        &self,
+        id: StateId,
+        limits: &Limits,
+        started_ms: u64,
+    ) -> bool {
         let state = self.states.as_ref().and_then(|states| states.peek(&id));
         state
             .is_some_and(|it| it.trial_started_ms == started_ms && *it.limits == *limits.as_slice())
@@ -73,7 +78,7 @@ impl ShadowCounts {
 
     /// Replaces the key's state. If the key has only changed its tier, then the limits that count
     /// as before keep their counts.
-    pub(super) fn insert(&mut self, id: StateId, mut state: ShadowState) {
+    pub(in crate::table) fn insert(&mut self, id: StateId, mut state: ShadowState) {
         let states = self
             .states
             .get_or_insert_with(|| Box::new(Cache::with_weighter(BUDGET_BYTES, ByMemory)));
@@ -90,24 +95,24 @@ impl ShadowCounts {
         }
     }
 
-    pub(super) fn remove(&mut self, id: StateId) {
+    pub(in crate::table) fn remove(&mut self, id: StateId) {
         if let Some(states) = &mut self.states {
             states.remove(&id);
         }
     }
 
     /// Notes that some requests up to now are missing from the counts.
-    pub(super) fn mark_incomplete(&mut self) {
+    pub(in crate::table) fn mark_incomplete(&mut self) {
         self.complete_since_ms = boot_now_ms();
     }
 
-    pub(super) const fn complete_since_ms(&self) -> u64 {
+    pub(in crate::table) const fn complete_since_ms(&self) -> u64 {
         self.complete_since_ms
     }
 
     /// Counts a request as `limits` would if they were enforced. Returns the limit that would have
     /// denied it, if any.
-    pub(super) fn decide(
+    pub(in crate::table) fn decide(
         &mut self,
         id: StateId,
         limits: &Limits,
@@ -128,7 +133,7 @@ impl ShadowCounts {
     }
 
     /// Repeats an update that has succeeded on the key's enforced counts.
-    pub(super) fn update(
+    pub(in crate::table) fn update(
         &mut self,
         id: StateId,
         limits: &Limits,
@@ -141,21 +146,21 @@ impl ShadowCounts {
     }
 
     /// The key's counts, which are empty if it has none.
-    pub(super) fn counts(&self, id: StateId) -> &KeyState {
+    pub(in crate::table) fn counts(&self, id: StateId) -> &KeyState {
         static EMPTY: KeyState = KeyState::new();
         let state = self.states.as_ref().and_then(|states| states.peek(&id));
         state.map_or(&EMPTY, |state| &state.counts)
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
+    pub(in crate::table) const fn is_empty(&self) -> bool {
         self.states.is_none()
     }
 
-    pub(super) fn remove_slot(&mut self, slot: Slot) {
+    pub(in crate::table) fn remove_slot(&mut self, slot: Slot) {
         self.retain(|id, _| id.slot() != slot);
     }
 
-    pub(super) fn purge_expired(&mut self, slot_time: impl Fn(Slot) -> SlotTime) {
+    pub(in crate::table) fn purge_expired(&mut self, slot_time: impl Fn(Slot) -> SlotTime) {
         self.retain(|id, state| state.expires_at() > slot_time(id.slot()));
     }
 
@@ -184,7 +189,7 @@ impl ShadowCounts {
 
 /// What a key would have counted and reserved if its shadow limits were enforced.
 #[derive(Debug)]
-pub(super) struct ShadowState {
+pub(in crate::table) struct ShadowState {
     limits: Box<[Limit]>,
     trial_started_ms: u64,
     /// Until the key's last request has left every window. The enforced limits have counted the
@@ -195,7 +200,7 @@ pub(super) struct ShadowState {
 }
 
 impl ShadowState {
-    pub(super) fn new(limits: &Limits, trial_started_ms: u64, now: SlotTime) -> Self {
+    pub(in crate::table) fn new(limits: &Limits, trial_started_ms: u64, now: SlotTime) -> Self {
         Self {
             limits: limits.as_slice().into(),
             trial_started_ms,
@@ -206,7 +211,7 @@ impl ShadowState {
     }
 
     /// Starts from `counts`, which the settlements of the key's `open` reservations will correct.
-    pub(super) fn inherit(
+    pub(in crate::table) fn inherit(
         &mut self,
         counts: KeyState,
         open: &Reservations,
