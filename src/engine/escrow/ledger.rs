@@ -34,7 +34,7 @@ const MAX_REPORTS_PER_KEY: usize = 32;
 #[derive(Debug, Default)]
 struct Stripe {
     /// Ids are keyed hashes already, and the simulator needs the same order in every run.
-    keys: HashMap<StateId, Missing, BuildHasherDefault<DefaultHasher>>,
+    keys: HashMap<StateId, KeyEntry, BuildHasherDefault<DefaultHasher>>,
     /// The checks that have ever been added.
     grants: u64,
     /// The value of `grants` at the last [`Ledger::take_due`].
@@ -51,9 +51,9 @@ pub struct Ledger {
     in_use: Notify,
 }
 
-/// The missing permits of one key.
+/// The grants of one key whose permits may still be missing.
 #[derive(Debug)]
-struct Missing {
+struct KeyEntry {
     /// Its permits are those that have not been sent.
     unsent: Report,
     /// When the latest grant leaves its window, by the node's clock.
@@ -69,8 +69,9 @@ struct SentReport {
     stored_at: Option<Position>,
 }
 
-impl Missing {
-    /// Forgets what a copy at `position` has, and what no longer counts. Returns the rest.
+impl KeyEntry {
+    /// Forgets what a copy at `position` has, and what no longer counts. Returns the number of
+    /// permits that are left.
     fn refresh(&mut self, position: Position, now: SlotTime) -> u64 {
         self.sent.retain(|sent| {
             let is_copied = sent
@@ -151,8 +152,8 @@ impl Ledger {
         })
     }
 
-    /// Takes the permits that have not been sent, and forgets the keys that miss none. `round` must
-    /// differ between calls.
+    /// Takes the permits that have not been sent, and forgets the keys without missing permits.
+    /// `round` must differ between calls.
     pub fn take_due(&self, round: u64) -> Vec<DueReport> {
         let slots = self.states.table().slots();
         let mut due = Vec::new();
@@ -161,20 +162,20 @@ impl Ledger {
             stripe.reported_grants = stripe.grants;
             stripe.is_hurried = false;
             let now = self.states.now();
-            stripe.keys.retain(|&key, missing| {
-                let is_missing = missing.refresh(slots.position(key.slot()), now) > 0;
-                if missing.unsent.permits > 0 {
-                    let report = missing.unsent.clone();
-                    missing.sent.push(SentReport {
+            stripe.keys.retain(|&key, entry| {
+                let is_still_needed = entry.refresh(slots.position(key.slot()), now) > 0;
+                if entry.unsent.permits > 0 {
+                    let report = entry.unsent.clone();
+                    entry.sent.push(SentReport {
                         round,
-                        permits: std::mem::take(&mut missing.unsent.permits),
-                        lapses_at: missing.lapses_at,
+                        permits: std::mem::take(&mut entry.unsent.permits),
+                        lapses_at: entry.lapses_at,
                         stored_at: None,
                     });
                     let id = ReportId { key, round };
                     due.push(DueReport { id, report });
                 }
-                is_missing
+                is_still_needed
             });
         }
         due
@@ -183,16 +184,16 @@ impl Ledger {
     /// Records what has become of a report.
     pub fn settle(&self, id: ReportId, outcome: ReportOutcome) {
         let mut stripe = self.stripes[stripe_index(id.key)].lock();
-        let Some(missing) = stripe.keys.get_mut(&id.key) else {
+        let Some(entry) = stripe.keys.get_mut(&id.key) else {
             return;
         };
-        let Some(index) = missing.sent.iter().position(|sent| sent.round == id.round) else {
+        let Some(index) = entry.sent.iter().position(|sent| sent.round == id.round) else {
             return;
         };
         match outcome {
-            ReportOutcome::Stored(position) => missing.sent[index].stored_at = Some(position),
+            ReportOutcome::Stored(position) => entry.sent[index].stored_at = Some(position),
             ReportOutcome::NotCounted => {
-                missing.unsent.permits += missing.sent.remove(index).permits;
+                entry.unsent.permits += entry.sent.remove(index).permits;
             }
             // It stays missing for its whole window.
             ReportOutcome::Unconfirmed => {}
@@ -217,18 +218,23 @@ pub(super) struct LockedLedger<'a> {
 }
 
 impl LockedLedger<'_> {
-    /// The key's permits that a copy at `position` lacks.
-    pub(super) fn missing(&mut self, key: StateId, position: Position, now: SlotTime) -> u64 {
-        let missing = self.stripe(key).keys.get_mut(&key);
-        missing.map_or(0, |missing| missing.refresh(position, now))
+    /// The number of the key's permits that a copy at `position` lacks.
+    pub(super) fn missing_permits(
+        &mut self,
+        key: StateId,
+        position: Position,
+        now: SlotTime,
+    ) -> u64 {
+        let entry = self.stripe(key).keys.get_mut(&key);
+        entry.map_or(0, |entry| entry.refresh(position, now))
     }
 
     /// Whether there is room for a grant under these `windows`. One report cannot cover two plans.
     pub(super) fn accepts(&mut self, key: StateId, windows: u64) -> bool {
         let stripe = self.stripe(key);
         match stripe.keys.get(&key) {
-            Some(missing) => {
-                missing.unsent.windows == windows && missing.sent.len() < MAX_REPORTS_PER_KEY
+            Some(entry) => {
+                entry.unsent.windows == windows && entry.sent.len() < MAX_REPORTS_PER_KEY
             }
             None => stripe.keys.len() < MAX_KEYS_PER_STRIPE,
         }
@@ -247,7 +253,7 @@ impl LockedLedger<'_> {
         }
         stripe.grants += 1;
         let request = grant.request;
-        let missing = stripe.keys.entry(grant.id).or_insert_with(|| Missing {
+        let entry = stripe.keys.entry(grant.id).or_insert_with(|| KeyEntry {
             unsent: Report {
                 policy: request.target.policy.name().to_owned(),
                 key: request.target.key.to_owned(),
@@ -258,9 +264,9 @@ impl LockedLedger<'_> {
             lapses_at: grant.lapses_at,
             sent: SmallVec::new(),
         });
-        missing.unsent.is_credential |= request.is_credential;
-        missing.unsent.permits += request.cost;
-        missing.lapses_at = grant.lapses_at;
+        entry.unsent.is_credential |= request.is_credential;
+        entry.unsent.permits += request.cost;
+        entry.lapses_at = grant.lapses_at;
     }
 
     fn stripe(&mut self, key: StateId) -> &mut Stripe {

@@ -155,11 +155,11 @@ impl Escrow {
         }
 
         let _guard = fail_stop.trip_on_panic(StoreOp::Request);
-        let mut missing = 0;
+        let mut missing_permits = 0;
         let copy = self.states.table().lock_copy(now, query)?;
         let grant = key::check_copy(&copy, |position| {
-            missing = ledger.missing(query.id, position, now);
-            missing
+            missing_permits = ledger.missing_permits(query.id, position, now);
+            missing_permits
         })?;
         drop(copy);
 
@@ -168,10 +168,10 @@ impl Escrow {
         let wait_ms = window_ms + window_ms.div_ceil(BUCKETS_PER_WINDOW);
         let has_waited = now.ms_since(since) > wait_ms;
         let allowance = allowance(terms.tolerance, &grant);
-        if needs_early_report(&grant, missing, allowance) {
+        if needs_early_report(&grant, missing_permits, allowance) {
             ledger.hurry(query.id);
         }
-        let fits = missing + query.cost <= allowance;
+        let fits = missing_permits + query.cost <= allowance;
         let is_covered = window_ms <= terms.window_ms;
         let has_room = ledger.accepts(query.id, key::hash_of_windows(query.id, &grant.limits));
         (has_waited && fits && is_covered && has_room).then_some(grant)
@@ -207,8 +207,8 @@ fn allowance(tolerance: Tolerance, grant: &CopyGrant) -> u64 {
 
 /// Whether the longest delay of a report would harm the key, either because its allowance is running
 /// out, or because its permits would be dated more than a bucket late.
-fn needs_early_report(grant: &CopyGrant, missing: u64, allowance: u64) -> bool {
-    let is_running_out = 2 * missing > allowance;
+fn needs_early_report(grant: &CopyGrant, missing_permits: u64, allowance: u64) -> bool {
+    let is_running_out = 2 * missing_permits > allowance;
     let mut windows = grant.limits.as_slice().iter();
     is_running_out || windows.any(|it| it.window_ms() < MAX_REPORT_DELAY_MS * BUCKETS_PER_WINDOW)
 }
