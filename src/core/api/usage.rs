@@ -3,8 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use crate::policy::{Limit, LimitKind};
-use crate::protocol::call::key::KeyUsage;
-use crate::protocol::client::{WireBlock, WireUsage};
+use crate::protocol::client::{KeyUsage, WireBlock, WireUsage};
 
 /// A key's usage of its limits, its tier and its block. See `Client::usage`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

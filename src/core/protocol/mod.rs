@@ -43,6 +43,7 @@ pub mod snapshot;
 mod usage;
 pub mod vitals;
 pub mod wire_cause;
+mod wire_decision;
 
 #[cfg(test)]
 mod tests;

@@ -2,8 +2,18 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::bounded;
 use super::extensible::extensible;
-use crate::policy::{Limit, LimitKind};
+use crate::policy::{Limit, LimitKind, MAX_LIMITS};
+
+/// The fields of [`ResponseBody::Usage`](super::client::ResponseBody::Usage).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyUsage {
+    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_LIMITS>")]
+    pub limits: Vec<WireUsage>,
+    pub block: Option<WireBlock>,
+    pub tier: Option<String>,
+}
 
 /// How much of one limit a key has used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,9 +4,7 @@ use ratelimit_algorithm::reservation::{ReservationEntry, ReservationRequest, Unk
 use ratelimit_algorithm::window::Bucket;
 use ratelimit_algorithm::{CostAboveLimit, KeyNameRef, LimitUsage, Verdict};
 use ratelimit_core::policy::{DenialCause, Durability, KeyOverride, Limits, OverrideLayer, Policy};
-use ratelimit_core::protocol::call;
-use ratelimit_core::protocol::client::Cleared;
-use ratelimit_core::protocol::client::WireBlock;
+use ratelimit_core::protocol::client::{self, Cleared, WireBlock};
 use ratelimit_core::protocol::error::KeyRefusal;
 use ratelimit_core::types::{Grant, RefundTag, ReservationId, SlotTime, StateId};
 
@@ -286,7 +284,7 @@ pub(crate) struct KeyUsage {
     pub(crate) tier: Option<String>,
 }
 
-impl From<KeyUsage> for call::key::KeyUsage {
+impl From<KeyUsage> for client::KeyUsage {
     fn from(usage: KeyUsage) -> Self {
         Self {
             limits: usage.limits.into_iter().map(Into::into).collect(),

@@ -4,17 +4,13 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use super::{CallError, ClientCall};
 use crate::policy::{
-    KeyOverride, MAX_LIMITS, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch,
-    Precondition,
+    KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch, Precondition,
 };
-use crate::protocol::bounded;
 use crate::protocol::client::{
-    CheckRequest, Cleared, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitContext,
-    WaitRequest, WaiterKind, WireBlock, WireDecision, WireReservation, WireUsage,
+    CheckRequest, Cleared, KeyUsage, PolicyKey, RequestBody, ReservationTerms, ResponseBody,
+    WaitContext, WaitRequest, WaiterKind, WireDecision, WireReservation,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::explanation::KeyExplanation;
@@ -27,15 +23,6 @@ pub struct Leased {
     pub decision: WireDecision,
     pub extra: u64,
     pub valid_for_ms: u64,
-}
-
-/// The fields of [`ResponseBody::Usage`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyUsage {
-    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_LIMITS>")]
-    pub limits: Vec<WireUsage>,
-    pub block: Option<WireBlock>,
-    pub tier: Option<String>,
 }
 
 /// The result includes the reservation, if any permits are counted for it.
