@@ -6,6 +6,7 @@
 //! | [`api`] | the traits and errors of the public API; atomic checks and reservations |
 //! | [`protocol`] | wire messages |
 //! | [`decision`] | the result of a check |
+//! | [`encoding`] | bounded lists, and values that can gain fields |
 //! | [`manual`] | where the pages are that advice refers to |
 //! | [`policy`] | limits, rules and address ranges |
 //! | [`routing`] | key hash, placement and slot map |
@@ -16,6 +17,7 @@
 
 pub mod api;
 pub mod decision;
+pub mod encoding;
 pub mod manual;
 pub mod policy;
 #[expect(missing_docs, clippy::missing_errors_doc, reason = "internal")]

@@ -8,12 +8,13 @@ use std::process::Command;
 use regex::Regex;
 
 /// Code that must be deterministic, so that the simulator and property tests can drive it.
-const SANS_IO: [&str; 12] = [
+const SANS_IO: [&str; 13] = [
     "src/algorithm",
     "src/cluster/consensus",
     "src/cluster/controller/health/fitness",
     "src/cluster/gossip",
     "src/cluster/replication/tracker",
+    "src/core/encoding",
     "src/core/policy",
     "src/core/protocol",
     "src/core/routing",

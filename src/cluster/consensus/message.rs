@@ -4,7 +4,7 @@
 //! a rejected slot does not affect the others, and a message can be
 //! [split](ConsensusMessage::split) freely. Deserialization enforces the list limits below.
 
-use ratelimit_core::protocol::bounded;
+use ratelimit_core::encoding::bounded;
 use ratelimit_core::types::{
     Epoch, NodeId, Position, SLOT_COUNT, Slot, SlotConfig, SlotPosition, SlotRecord, SlotSet,
     SlotTime,

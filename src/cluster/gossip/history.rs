@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use ratelimit_core::protocol::bounded;
+use ratelimit_core::encoding::bounded;
 use ratelimit_core::types::{MAX_KNOWN_NODES, NodeId};
 use serde::{Deserialize, Deserializer, Serialize};
 

@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use ratelimit_core::protocol::bounded;
+use ratelimit_core::encoding::bounded;
 use ratelimit_core::protocol::frame::decode;
 use ratelimit_core::protocol::member_status::{MemberStatus, ReplicaEligibility};
 use ratelimit_core::types::{BootCounter, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};

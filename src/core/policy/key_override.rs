@@ -10,7 +10,7 @@ use strum::{Display, IntoStaticStr};
 use super::MAX_POLICY_NAME_BYTES;
 use super::calendar::{CalendarPeriod, TimeZone};
 use super::limit::{Limit, LimitKind, Limits};
-use crate::protocol::extensible::extensible;
+use crate::encoding::extensible::extensible;
 use crate::types::HumanDuration;
 
 /// The longest [note](field@KeyOverride::note) of a block, in bytes of UTF-8.

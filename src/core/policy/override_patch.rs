@@ -8,10 +8,12 @@ use strum::IntoStaticStr;
 use super::address::Ipv6Prefix;
 use super::key_override::{EMPTY_OVERRIDE, KeyOverride, OverrideLimits};
 use super::{Limits, Policy, require_single_key};
-use crate::protocol::bounded;
-use crate::protocol::client::MAX_BATCH_SIZE;
-use crate::protocol::extensible::extensible;
+use crate::encoding::bounded;
+use crate::encoding::extensible::extensible;
 use crate::types::KeyHash;
+
+/// The longest list that is read from a patch or a change. No real one comes close.
+const MAX_LIST_ITEMS: usize = 1024;
 
 /// A field of a [`KeyOverride`] that a patch can [clear](OverridePatch::clear).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, IntoStaticStr)]
@@ -89,7 +91,7 @@ impl OverrideField {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverridePatch {
     set: KeyOverride,
-    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_LIST_ITEMS>")]
     clear: Vec<OverrideField>,
     literal: bool,
 }
@@ -107,7 +109,7 @@ pub struct OverrideChange {
     pub new: Option<KeyOverride>,
     /// The higher layers that hide all or part of the change, from the top down. That part applies
     /// only once they have expired or been lifted.
-    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_LIST_ITEMS>")]
     pub hidden_by: Vec<KeyOverride>,
 }
 extensible!(OverrideChange);

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::KeyOverride;
-use crate::protocol::bounded;
+use crate::encoding::bounded;
 use crate::types::SlotTime;
 
 /// What a layer must hold for a change to be made. The key's owner tests that under the same lock

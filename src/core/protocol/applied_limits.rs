@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::bounded;
+use crate::encoding::bounded;
 use crate::policy::{Limit, Limits, MAX_LIMITS, RawLimit};
 
 #[derive(Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::bounded;
+use crate::encoding::bounded;
 use crate::types::{ClusterVersion, SLOT_COUNT, Slot};
 
 const MAX_SLOTS: usize = SLOT_COUNT as usize;

@@ -4,7 +4,7 @@
 //! other. Responses are matched to requests by id and may arrive in any order.
 //!
 //! Every variant of [`RequestBody`] and [`ResponseBody`] can [gain optional
-//! fields](super::extensible), because it ends with its frame. So can the types that are marked
+//! fields](crate::encoding::extensible), because it ends with its frame. So can the types that are marked
 //! `extensible!`. A node that forwards a message passes on only the fields that it knows.
 
 use std::iter;
@@ -15,10 +15,8 @@ use serde::{Deserialize, Serialize, Serializer};
 use siphasher::sip::SipHasher13;
 use strum::{EnumString, IntoStaticStr, VariantArray};
 
-use super::bounded;
 use super::error::WireError;
 use super::explanation::KeyExplanation;
-use super::extensible::extensible;
 use super::frame::{FrameError, decode_extensible};
 use super::listing::{Cursor, ListEntry, ListRequest};
 use super::provisional::NeededCommit;
@@ -26,6 +24,8 @@ use super::report::{Report, ReportOutcome};
 use super::routes::ReplicaRoutes;
 pub use super::usage::{KeyUsage, WireBlock, WireUsage};
 pub use super::wire_decision::{Receipt, WireDecision, WireSource, ceil_millis};
+use crate::encoding::bounded;
+use crate::encoding::extensible::extensible;
 use crate::policy::{
     KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch, Precondition,
     RawLimit,

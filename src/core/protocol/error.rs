@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
-use super::extensible::extensible;
+use crate::encoding::extensible::extensible;
 use crate::types::{HumanDuration, KeyError, KeyHashError, MAX_KEY_BYTES};
 
 /// The retry delay of an outage that [no failover is about to end](WireError::is_lasting_outage).

@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::bounded;
 use super::error::WireError;
-use super::extensible::extensible;
 use super::usage::KeyUsage;
 use super::wire_decision::WireDecision;
+use crate::encoding::bounded;
+use crate::encoding::extensible::extensible;
 use crate::policy::{FileOverride, OtherKeys, OverrideEntry, OverrideLayer};
 
 /// Which key a request has named, what decides its limits, and how its next check would be decided.

@@ -9,7 +9,7 @@ use postcard::{BufferFull, SerializerError};
 use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
 
-use super::extensible::{DecodeError, Reader};
+use crate::encoding::extensible::{DecodeError, Reader};
 
 /// The default limit on a frame's body. It fits a full batch of checks with ordinary keys, and
 /// bounds the memory that a misbehaving client can tie up.
@@ -89,7 +89,7 @@ pub fn decode<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, FrameError> {
     }
 }
 
-/// Decodes a frame's body as a struct or an enum that [can gain fields](super::extensible).
+/// Decodes a frame's body as a struct or an enum that [can gain fields](crate::encoding::extensible).
 #[inline]
 pub fn decode_extensible<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, FrameError> {
     T::deserialize(Reader::new(body)).map_err(FrameError::Undecodable)

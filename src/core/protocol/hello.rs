@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::error::WireError;
-use super::extensible::extensible;
+use crate::encoding::extensible::extensible;
 
 pub const ALPN_CLIENT: &[u8] = b"ratelimit-client/1";
 pub const ALPN_PEER: &[u8] = b"ratelimit-peer/1";

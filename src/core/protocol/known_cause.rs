@@ -3,8 +3,8 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::extensible::serialize_with_length;
 use super::wire_cause::WireCause;
+use crate::encoding::extensible::serialize_with_length;
 use crate::policy::DenialCause;
 
 #[derive(Serialize)]

@@ -7,10 +7,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
-use super::bounded;
 use super::error::WireError;
-use super::extensible::extensible;
 use super::usage::{WireBlock, WireUsage};
+use crate::encoding::bounded;
+use crate::encoding::extensible::extensible;
 use crate::policy::{LimitKind, MAX_LIMITS, MAX_POLICY_NAME_BYTES, OverrideEntry, OverrideLayer};
 use crate::types::{Slot, SlotSet, StateId};
 

@@ -7,8 +7,9 @@
 //! | `ratelimit-peer/1` | two nodes | [`peer`], then e.g. [`replication`] or [`snapshot`] |
 //!
 //! Each message is one [`frame`]: a length and a `postcard` body. `postcard` encodes by position,
-//! so new variants and fields must be appended. Client and admin messages are [`mod@extensible`]: they
-//! can gain optional fields. `tests/formats/README.md` describes how to change a format.
+//! so new variants and fields must be appended. Client and admin messages are
+//! [extensible](crate::encoding::extensible): they can gain optional fields.
+//! `tests/formats/README.md` describes how to change a format.
 //!
 //! [`call`] pairs each request with the response that answers it.
 #![warn(clippy::wildcard_enum_match_arm)]
@@ -18,13 +19,11 @@ pub mod admin;
 mod applied_limits;
 pub mod backup;
 pub mod batch;
-pub mod bounded;
 pub mod call;
 pub mod client;
 #[warn(missing_docs, reason = "part of the public API")]
 pub mod error;
 pub mod explanation;
-pub mod extensible;
 pub mod frame;
 pub mod hello;
 mod known_cause;

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::extensible::extensible;
+use crate::encoding::extensible::extensible;
 
 /// A slot's epoch, which is also a Paxos ballot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

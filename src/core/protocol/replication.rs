@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::bounded;
+use crate::encoding::bounded;
 use crate::types::{Epoch, Position, SLOT_COUNT, Slot, SlotSet, SlotTime};
 
 /// The bound for lists with at most one item per slot.

@@ -9,8 +9,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::bounded;
-use super::extensible::extensible;
+use crate::encoding::bounded;
+use crate::encoding::extensible::extensible;
 use crate::policy::address::Ipv6Prefix;
 use crate::types::{MAX_ADVERTISED_REPLICAS, SLOT_COUNT};
 

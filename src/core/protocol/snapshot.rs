@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::bounded;
+use crate::encoding::bounded;
 use crate::types::{Epoch, Position, SLOT_COUNT, Slot, SlotTime};
 
 /// The bound for lists with at most one item per slot.

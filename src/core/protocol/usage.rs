@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::bounded;
-use super::extensible::extensible;
+use crate::encoding::bounded;
+use crate::encoding::extensible::extensible;
 use crate::policy::{Limit, LimitKind, MAX_LIMITS};
 
 /// The fields of [`ResponseBody::Usage`](super::client::ResponseBody::Usage).

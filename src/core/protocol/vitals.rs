@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::extensible::extensible;
+use crate::encoding::extensible::extensible;
 
 /// A node's measurements of the last ten seconds or so. All shares range from 0 to 100.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::extensible::extensible;
 use super::wire_cause::WireCause;
 use super::{applied_limits, known_cause};
 use crate::decision::Decision;
+use crate::encoding::extensible::extensible;
 use crate::policy::{DenialCause, Limits};
 use crate::types::{Grant, RefundTag, SlotTime, Source};
 

@@ -1,7 +1,7 @@
 //! The frames on a control connection.
 
+use ratelimit_core::encoding::bounded;
 use ratelimit_core::protocol::admin::DiskSpace;
-use ratelimit_core::protocol::bounded;
 use ratelimit_core::protocol::peer::Generation;
 use ratelimit_core::types::{NodeId, SlotSet};
 use ratelimit_engine::ClockReport;

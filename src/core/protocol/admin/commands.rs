@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::extensible::extensible;
 use crate::protocol::backup::RestoreStep;
-use crate::protocol::extensible::extensible;
 
 /// A command that changes cluster membership or settings. "The node" is the one that receives it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

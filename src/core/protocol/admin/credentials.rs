@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
+use crate::encoding::extensible::extensible;
 use crate::manual::manual_page;
-use crate::protocol::extensible::extensible;
 
 /// Not 30 days, which is when a certificate for 90 days is usually renewed automatically.
 const WARNING_PERIOD_MS: u64 = 21 * 86_400_000;

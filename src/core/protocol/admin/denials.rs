@@ -4,8 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::extensible::extensible;
 use crate::policy::DenialCause;
-use crate::protocol::extensible::extensible;
 
 /// The recent denials of one key under one policy, among the checks that a node has decided.
 ///

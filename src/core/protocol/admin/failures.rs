@@ -7,8 +7,8 @@ use std::ops::AddAssign;
 use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};
 
+use crate::encoding::extensible::extensible;
 use crate::protocol::error::{Outage, QueueScope, WireError};
-use crate::protocol::extensible::extensible;
 
 /// Stands for all policies that do not exist, so that callers cannot add labels to the metrics. It
 /// also covers the requests that a node has rejected without reading them.

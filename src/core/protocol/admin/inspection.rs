@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::extensible::extensible;
 use crate::policy::{KeyOverride, LimitKind, OverrideLayer};
-use crate::protocol::extensible::extensible;
 
 /// A key's state under one policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub struct KeyInspection {
     pub quarantine_ms: Option<u64>,
     /// The key's stored overrides, from the top layer down.
     #[serde(
-        deserialize_with = "crate::protocol::bounded::at_most::<_, _, { OverrideLayer::ALL.len() }>"
+        deserialize_with = "crate::encoding::bounded::at_most::<_, _, { OverrideLayer::ALL.len() }>"
     )]
     pub overrides: Vec<KeyOverride>,
     /// One entry per limit, even beneath a block. Empty if the limits are `unlimited` or `blocked`.

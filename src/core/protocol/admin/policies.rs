@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::extensible::extensible;
 use crate::policy::{Durability, OnFailure};
-use crate::protocol::extensible::extensible;
 
 /// The cluster's active policy set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr, VariantArray};
 
-use crate::protocol::extensible::extensible;
+use crate::encoding::extensible::extensible;
 use crate::protocol::member_status::{MemberStatus, UnfitReason};
 use crate::protocol::replicas::RingReplicas;
 use crate::types::MAX_KNOWN_NODES;

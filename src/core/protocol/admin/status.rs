@@ -6,7 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::{CredentialStatus, RecentChecks};
-use crate::protocol::extensible::extensible;
+use crate::encoding::extensible::extensible;
 use crate::protocol::replicas::ReplicaLink;
 use crate::protocol::vitals::NodeVitals;
 use crate::types::ClusterVersion;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{FailingCaller, FailureCounts};
+use crate::encoding::extensible::extensible;
 use crate::policy::DenialCause;
-use crate::protocol::extensible::extensible;
 
 /// A node's recent traffic. Summed over all nodes, every check counts exactly once: at the node
 /// that its caller sent it to. Reservations count as checks; peeks and invalid checks do not.

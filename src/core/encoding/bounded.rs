@@ -12,6 +12,9 @@ use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 const MAX_PREALLOCATED_ITEMS: usize = 16;
 
 /// Deserializes a list of at most `MAX` items. Use it with `#[serde(deserialize_with)]`.
+///
+/// # Errors
+/// Fails if the list is longer, or if an item is malformed.
 pub fn at_most<'de, D, T, const MAX: usize>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -25,7 +28,7 @@ where
 
 /// Serializes a byte slice in one copy instead of byte by byte. The encoding is the same. Use it
 /// with `#[serde(serialize_with)]`.
-pub(super) fn raw<S: serde::Serializer>(bytes: &&[u8], serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn raw<S: serde::Serializer>(bytes: &&[u8], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_bytes(bytes)
 }
 

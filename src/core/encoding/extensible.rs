@@ -9,7 +9,7 @@
 //! | older | no bytes left for a field | uses the field's default |
 //!
 //! The outermost value of a frame needs no length, because the frame has one. It is read with
-//! [`decode_extensible`](super::frame::decode_extensible). JSON is not affected.
+//! [`decode_extensible`](crate::protocol::frame::decode_extensible). JSON is not affected.
 //!
 //! # Adding a field
 //!
@@ -62,7 +62,7 @@ macro_rules! extensible {
         const _: () = {
             use ::serde::de::Error as _;
             use ::serde::{Deserialize, Deserializer, Serialize, Serializer};
-            use $crate::protocol::extensible::{Reader, serialize_with_length};
+            use $crate::encoding::extensible::{Reader, serialize_with_length};
 
             struct Fields<'value, $($lifetime)?>(&'value $name<$($lifetime)?>);
 
@@ -90,7 +90,7 @@ macro_rules! extensible {
                     }
                     let bytes = <&[u8]>::deserialize(deserializer)?;
                     Self::deserialize(Reader::new(bytes))
-                        $(.or(Ok::<_, $crate::protocol::extensible::DecodeError>($unreadable)))?
+                        $(.or(Ok::<_, $crate::encoding::extensible::DecodeError>($unreadable)))?
                         .map_err(D::Error::custom)
                 }
             }
