@@ -46,7 +46,7 @@ impl LimitContext<'_> {
     /// The highest cost that `limits` can ever grant.
     pub(crate) fn max_cost(&self, limits: &Limits) -> u64 {
         match self.tolerance {
-            Some(tolerance) => limits.without_reserve(tolerance).min_permits(),
+            Some(tolerance) => tolerance.usable(limits).min_permits(),
             None => limits.min_permits(),
         }
     }

@@ -14,7 +14,7 @@ pub(crate) struct TolerantLimits<'a> {
 
 impl<'a> TolerantLimits<'a> {
     pub(crate) fn new(whole: &'a Limits, tolerance: Tolerance) -> Self {
-        let usable = whole.without_reserve(tolerance);
+        let usable = tolerance.usable(whole);
         Self { whole, usable }
     }
 

@@ -865,11 +865,10 @@ impl Limits {
 
     /// The limits less their reserves. They keep their buckets, so they fit the same counts.
     #[cfg(feature = "internals")]
-    #[must_use]
-    pub fn without_reserve(&self, tolerance: super::Tolerance) -> Self {
+    pub(super) fn without_reserves(&self, reserve_of: impl Fn(Limit) -> u64) -> Self {
         let mut usable = self.clone();
         for limit in &mut usable.all[..self.len] {
-            let reserve = tolerance.reserve(*limit);
+            let reserve = reserve_of(*limit);
             if reserve > 0 {
                 let permits = limit.permits() - reserve;
                 limit.permits = NonZeroU64::new(permits).expect("a reserve is at most half");

@@ -48,6 +48,12 @@ impl Tolerance {
         ALLOWANCES * self.allowance(limit)
     }
 
+    /// What decisions may use of `limits`: each of them less its reserve.
+    #[cfg(feature = "internals")]
+    pub fn usable(self, limits: &super::Limits) -> super::Limits {
+        limits.without_reserves(|limit| self.reserve(limit))
+    }
+
     /// The smallest tolerance that gives the sliding window `limit` an allowance, if any does.
     pub fn smallest_for(limit: Limit) -> Option<Self> {
         let basis_points = (WHOLE * ALLOWANCES).div_ceil(limit.permits());
