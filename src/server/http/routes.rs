@@ -8,7 +8,6 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 use http::Method;
 use http::header::ALLOW;
 
-use super::api::forward_auth;
 use super::problem::Problem;
 use super::request::truncate;
 use crate::frontend::openapi::{Document, Operation};
@@ -102,7 +101,7 @@ pub(super) fn has_checks(path: &str) -> bool {
         path,
         "/v1/check" | "/v1/batch" | "/v1/reservations" | "/v1/charge"
     ) || path.starts_with("/v1/check/")
-        || path.starts_with(forward_auth::PREFIX)
+        || path.starts_with("/v1/forward-auth/")
 }
 
 /// Whether the requests for `path` are checks, over REST or from Envoy.
