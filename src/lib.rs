@@ -68,7 +68,8 @@
 //! 8. **Respond.** `PendingDecision::release` in `src/engine/response.rs` gives out the decision.
 //!    If the commit has failed or missed its quorum, it replaces the grant with an error, or, if
 //!    the policy fails open, with a grant that is marked as *degraded*.
-//!    `Dispatcher::record` counts the outcome, and `src/server/http/response.rs` renders it.
+//!    `Recorder::record` in `src/server/dispatch/recorder.rs` counts the outcome, and
+//!    `src/server/http/response.rs` renders it.
 //!
 //! If another node owns the key, step 4 returns the check as *deferred*. `RequestRouter::defer` in
 //! `src/cluster/proxy/mod.rs` hands it to `RetryLoop::run` in `src/cluster/proxy/retry.rs`, which

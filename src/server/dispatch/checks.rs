@@ -16,9 +16,11 @@ use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::types::{Backoff, MonoTime};
 use ratelimit_engine::{CheckMode, CheckResult, CommitBarrier, PendingDecision};
 
+use super::activity::{CallerOutcome, CheckPolicies};
 use super::backend::Backend;
 use super::gate::blame_hot_key;
-use super::shedding::Refusal;
+use super::recorder::InFlightCall;
+use super::shedding::{CheckTerms, Refusal};
 use super::{Dispatcher, poll_once};
 use crate::admission::{Admission, Permit};
 
@@ -37,12 +39,52 @@ const MAX_GRANT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Yields final results by their index in the batch, and further tasks for its other checks.
 pub(crate) type ResultTask = BoxedTask<DeferredResults>;
 
-/// What a check inherits from the request that it arrived in.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct CheckTerms {
-    pub(crate) timeout: Duration,
-    /// The checks that the caller has outstanding. The more, the sooner a busy node refuses it.
-    pub(crate) load: usize,
+/// Checks for which the node has room, and which the caller then starts as a [`CheckBatch`].
+pub(crate) struct AdmittedChecks {
+    call: InFlightCall,
+    /// Its timeout is what the wait for room has left.
+    pub(crate) terms: CheckTerms,
+    admitted_at: MonoTime,
+}
+
+impl AdmittedChecks {
+    /// Admits `checks`, or records their rejection. Waits only if the node is full.
+    pub(crate) async fn admit(
+        dispatcher: &Dispatcher,
+        checks: &[CheckRequest<'_>],
+        mode: CheckMode,
+        CheckTerms { timeout, load }: CheckTerms,
+    ) -> Result<Self, WireError> {
+        let policies = match mode {
+            CheckMode::Consume => CheckPolicies::of(checks),
+            CheckMode::Peek => CheckPolicies::default(),
+        };
+        let call = InFlightCall::start(dispatcher, policies);
+        let admitted = dispatcher
+            .gate()
+            .admit(Admission::has_capacity, load, timeout);
+        match admitted.await {
+            Ok(timeout) => Ok(Self {
+                call,
+                terms: CheckTerms { timeout, load },
+                admitted_at: dispatcher.now(),
+            }),
+            Err(error) => {
+                call.reject(&error);
+                Err(error)
+            }
+        }
+    }
+
+    /// Waits for the results of their `batch`, and records them.
+    pub(crate) async fn finish(self, batch: CheckBatch) -> Vec<CheckResult> {
+        let results = batch
+            .finish(self.call.dispatcher(), self.terms.timeout)
+            .await;
+        let outcomes = results.iter().map(CallerOutcome::of);
+        self.call.finish(outcomes, self.admitted_at);
+        results
+    }
 }
 
 /// Checks that have been decided here, or deferred to another node or a disk read.
@@ -135,11 +177,7 @@ impl CheckBatch {
     }
 
     /// Waits for all results. A grant that is not durable within `timeout` is replaced.
-    pub(super) async fn finish(
-        mut self,
-        dispatcher: &Dispatcher,
-        timeout: Duration,
-    ) -> Vec<CheckResult> {
+    async fn finish(mut self, dispatcher: &Dispatcher, timeout: Duration) -> Vec<CheckResult> {
         let barriers = PendingDecision::barriers(&self.decisions);
         let local_checks = self.decisions.len() - self.unfinished.len();
         let durable = dispatcher.wait_durable(&barriers, local_checks, timeout);

@@ -7,12 +7,13 @@ use ratelimit_core::protocol::admin::FailureReason;
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{MonoTime, max_queue_wait};
-use ratelimit_engine::{CheckMode, CheckResult};
+use ratelimit_engine::{CheckResult, Engine};
 
-use super::activity::{CallerOutcome, CheckPolicies, Frontend};
-use super::recorder::InFlightCall;
-use super::shedding::{HOT_KEY, Refusal, SHED, Shedding};
-use super::{CheckBatch, CheckTerms, Dispatcher};
+use super::activity::{CheckPolicies, Frontend};
+use super::backend::Guarded;
+use super::origin::Origin;
+use super::recorder::Recorder;
+use super::shedding::{CheckTerms, HOT_KEY, Refusal, SHED, Shedding};
 use crate::admission::{Admission, OVERLOADED};
 use crate::auth::{AccessError, Caller, Permission};
 
@@ -22,7 +23,11 @@ use crate::auth::{AccessError, Caller, Permission};
 pub(crate) struct Gate<'d> {
     pub(super) admission: &'d Admission,
     pub(super) shedding: &'d Shedding,
-    pub(super) dispatcher: &'d Dispatcher,
+    pub(super) is_exempt_from_shedding: bool,
+    pub(super) engine: &'d Guarded<Engine>,
+    pub(super) origin: &'d Origin,
+    pub(super) clock: fn() -> MonoTime,
+    pub(super) recorder: Recorder<'d>,
 }
 
 impl Gate<'_> {
@@ -40,13 +45,17 @@ impl Gate<'_> {
     ) -> Result<(), AccessError> {
         let verdict = caller.authorize(Permission::Check(policy));
         if verdict.is_err() && caller.has_credential() {
-            let reason = if is_inline || self.dispatcher.policies(|it| it.has_policy(policy)) {
+            let reason = if is_inline || self.engine.enter(|it| it.resolver().has_policy(policy)) {
                 FailureReason::NotPermitted
             } else {
                 FailureReason::UnknownPolicy
             };
-            let dispatcher = self.dispatcher.for_caller(caller.clone(), Hop::Client);
-            dispatcher.recorder().record_failure(reason, policy);
+            let origin = self.origin.with_caller(caller.clone(), Hop::Client);
+            let recorder = Recorder {
+                origin: &origin,
+                ..self.recorder
+            };
+            recorder.record_failure(reason, policy);
         }
         verdict
     }
@@ -54,11 +63,10 @@ impl Gate<'_> {
     /// Validates a check that will not be started if it is invalid, and then records its outcome.
     #[inline]
     pub(crate) fn validate(self, check: &CheckRequest<'_>) -> Result<(), WireError> {
-        self.dispatcher
-            .policies(|it| it.validate(check))
+        self.engine
+            .enter(|it| it.resolver().validate(check))
             .inspect_err(|error| {
-                self.dispatcher
-                    .recorder()
+                self.recorder
                     .record_rejection(&CheckPolicies::of([check]), error);
             })
     }
@@ -69,10 +77,10 @@ impl Gate<'_> {
         checks: &[CheckRequest<'_>],
         terms: impl Fn(usize) -> CheckTerms,
     ) -> Vec<Refusal> {
-        if self.dispatcher.is_exempt_from_shedding {
+        if self.is_exempt_from_shedding {
             return Vec::new();
         }
-        self.shedding.offer(checks, self.dispatcher.hop(), terms)
+        self.shedding.offer(checks, self.origin.hop(), terms)
     }
 
     /// Admits all `checks` of one call, or sheds them all, so that none has to be rolled back.
@@ -90,8 +98,8 @@ impl Gate<'_> {
         }
         let has_hot_key = checks.iter().any(|check| self.is_hot(check));
         let error = if has_hot_key { HOT_KEY } else { SHED };
-        let recorder = self.dispatcher.recorder();
-        recorder.record_rejection(&recorder.policies_to_count(checks), &error);
+        let policies = self.recorder.policies_to_count(checks);
+        self.recorder.record_rejection(&policies, &error);
         Err(error)
     }
 
@@ -102,14 +110,14 @@ impl Gate<'_> {
 
     /// Whether the node has shed checks within the last second.
     pub(crate) fn is_overloaded(self) -> bool {
-        let engine = self.dispatcher.backend().engine();
-        engine.enter(|it| it.load().is_overloaded(self.dispatcher.now()))
+        self.engine
+            .enter(|it| it.load().is_overloaded((self.clock)()))
     }
 
     /// See [`LoadMeter::trusts_silence`](ratelimit_engine::LoadMeter::trusts_silence).
     pub(crate) fn trusts_silence(self) -> bool {
-        let engine = self.dispatcher.backend().engine();
-        engine.enter(|it| it.load().trusts_silence(self.dispatcher.now()))
+        self.engine
+            .enter(|it| it.load().trusts_silence((self.clock)()))
     }
 
     /// Returns the results of `checks` that were not admitted because of `error`.
@@ -132,35 +140,6 @@ impl Gate<'_> {
         blame_hot_key(error, is_hot)
     }
 
-    /// Admits `checks`, which the caller then starts as a [`CheckBatch`]. Waits only if the node is
-    /// full.
-    pub(crate) async fn admit_checks(
-        self,
-        checks: &[CheckRequest<'_>],
-        mode: CheckMode,
-        CheckTerms { timeout, load }: CheckTerms,
-    ) -> Result<AdmittedChecks, WireError> {
-        let call = InFlightCall::start(
-            self.dispatcher,
-            match mode {
-                CheckMode::Consume => CheckPolicies::of(checks),
-                CheckMode::Peek => CheckPolicies::default(),
-            },
-        );
-        let timeout = match self.admit(Admission::has_capacity, load, timeout).await {
-            Ok(timeout) => timeout,
-            Err(error) => {
-                call.reject(&error);
-                return Err(error);
-            }
-        };
-        Ok(AdmittedChecks {
-            call,
-            terms: CheckTerms { timeout, load },
-            admitted_at: self.dispatcher.now(),
-        })
-    }
-
     /// Admits `checks` once `admits` accepts them, and returns what is left of `timeout`.
     ///
     /// On a full node a request waits briefly, except over QUIC, whose clients and peers wait and
@@ -174,7 +153,7 @@ impl Gate<'_> {
         if admits(self.admission, checks) {
             return Ok(timeout);
         }
-        if self.dispatcher.origin.frontend() == Frontend::Quic {
+        if self.origin.frontend() == Frontend::Quic {
             return Err(self.reject_overloaded());
         }
         // Boxed, so that this rare path does not enlarge the future of every check.
@@ -189,37 +168,17 @@ impl Gate<'_> {
         timeout: Duration,
     ) -> Option<Duration> {
         let _permit = self.admission.admit_waiting(checks)?;
-        let deadline = self.dispatcher.now().plus(timeout);
+        let deadline = (self.clock)().plus(timeout);
         let room = self.admission.wait_until(admits, checks);
         drop(tokio::time::timeout(max_queue_wait(timeout), room).await);
         // The last release may have woken only a request that did not fit.
-        admits(self.admission, checks).then(|| self.dispatcher.time_until(deadline))
+        admits(self.admission, checks).then(|| deadline.since((self.clock)()))
     }
 
     /// Counts a rejection and returns the error to send.
     pub(crate) fn reject_overloaded(self) -> WireError {
-        self.dispatcher.recorder().record_overload();
+        self.recorder.record_overload();
         OVERLOADED
-    }
-}
-
-/// Checks for which [`Gate::admit_checks`] has found room.
-pub(crate) struct AdmittedChecks {
-    call: InFlightCall,
-    /// Its timeout is what the wait for room has left.
-    pub(crate) terms: CheckTerms,
-    admitted_at: MonoTime,
-}
-
-impl AdmittedChecks {
-    /// Waits for the results of their `batch`, and records them.
-    pub(crate) async fn finish(self, batch: CheckBatch) -> Vec<CheckResult> {
-        let results = batch
-            .finish(self.call.dispatcher(), self.terms.timeout)
-            .await;
-        let outcomes = results.iter().map(CallerOutcome::of);
-        self.call.finish(outcomes, self.admitted_at);
-        results
     }
 }
 

@@ -45,15 +45,15 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{VERSIONS, Welcome};
 use ratelimit_core::runtime::containment::Contained;
 use ratelimit_core::types::MonoTime;
-use ratelimit_engine::{CheckMode, CheckResult, CommitBarrier, Resolver};
+use ratelimit_engine::{CheckMode, CheckResult, CommitBarrier, Engine, Resolver};
 use tokio::runtime::Handle;
 use tokio::task::yield_now;
 
 use self::activity::{ActivityRecorder, CallerOutcome, CheckPolicies, Frontend};
 use self::admin::AdminRequests;
-use self::backend::{Backend, MetricsSource};
+use self::backend::{Backend, Guarded, MetricsSource};
 pub(crate) use self::checks::{
-    CheckBatch, CheckTerms, MAX_WAIT_FOR_BATCH, PartialResults, ResultTask,
+    AdmittedChecks, CheckBatch, MAX_WAIT_FOR_BATCH, PartialResults, ResultTask,
 };
 pub(crate) use self::command::{contain_command, start_command};
 use self::gate::Gate;
@@ -61,6 +61,7 @@ use self::lifecycle::Lifecycle;
 use self::origin::Origin;
 pub(crate) use self::provisional::start_provisional;
 use self::recorder::Recorder;
+pub(crate) use self::shedding::CheckTerms;
 use self::shedding::Shedding;
 use super::admission::{Admission, ServerLimits};
 use super::auth::Caller;
@@ -77,6 +78,8 @@ pub(crate) struct Dispatcher {
 #[derive(Debug)]
 struct DispatcherInner {
     backend: Arc<dyn Backend>,
+    /// That of `backend`, without a virtual call.
+    engine: Guarded<Engine>,
     admission: Admission,
     shedding: Shedding,
     clock: fn() -> MonoTime,
@@ -96,6 +99,7 @@ impl Dispatcher {
         let inner = Arc::new(DispatcherInner {
             shedding: Shedding::new(backend.engine().clone(), limits.workers, clock),
             lifecycle: Lifecycle::new(limits.isolated_connection_age, clock),
+            engine: backend.engine().clone(),
             backend,
             admission: Admission::new(limits),
             clock,
@@ -147,7 +151,11 @@ impl Dispatcher {
         Gate {
             admission: &self.inner.admission,
             shedding: &self.inner.shedding,
-            dispatcher: self,
+            is_exempt_from_shedding: self.is_exempt_from_shedding,
+            engine: &self.inner.engine,
+            origin: &self.origin,
+            clock: self.inner.clock,
+            recorder: self.recorder(),
         }
     }
 
@@ -155,7 +163,7 @@ impl Dispatcher {
     pub(crate) fn recorder(&self) -> Recorder<'_> {
         Recorder {
             activity: &self.inner.activity,
-            engine: self.backend().engine(),
+            engine: &self.inner.engine,
             origin: &self.origin,
             clock: self.inner.clock,
         }
@@ -179,7 +187,7 @@ impl Dispatcher {
 
     /// Whether the disk has stalled, so that nothing can be granted.
     pub(crate) fn is_disk_stalled(&self) -> bool {
-        let engine = self.backend().engine();
+        let engine = &self.inner.engine;
         engine.enter(|it| it.committer().disk_blocks_grants())
     }
 
@@ -190,7 +198,7 @@ impl Dispatcher {
     /// Looks something up in the active policies. That works for the keys of any node.
     #[inline]
     pub(crate) fn policies<T>(&self, look_up: impl FnOnce(&Resolver) -> T) -> T {
-        self.backend().engine().enter(|it| look_up(it.resolver()))
+        self.inner.engine.enter(|it| look_up(it.resolver()))
     }
 
     pub(crate) fn metrics_source(&self) -> &dyn MetricsSource {
@@ -229,7 +237,7 @@ impl Dispatcher {
         }
         let load = checks.len();
         let terms = CheckTerms { timeout, load };
-        let admitted = match self.gate().admit_checks(checks, mode, terms).await {
+        let admitted = match AdmittedChecks::admit(self, checks, mode, terms).await {
             Ok(admitted) => admitted,
             Err(error) => return self.gate().refusals_of(checks, &error),
         };
@@ -346,14 +354,14 @@ impl KeyBackend<WireError> for Dispatcher {
     }
 
     fn has_tolerance(&self) -> bool {
-        let engine = self.backend().engine();
+        let engine = &self.inner.engine;
         engine.enter(|it| it.policies().current().has_tolerance())
     }
 
     /// Bypasses admission control, which bounds the checks that wait. These do not.
     fn grant_all_from_memory(&self, checks: &[CheckRequest<'_>]) -> Option<Vec<WireDecision>> {
         let arrived = self.now();
-        let engine = self.backend().engine();
+        let engine = &self.inner.engine;
         let grants = engine.enter(|it| it.grant_all_from_memory(checks))?;
         let outcomes = grants
             .iter()

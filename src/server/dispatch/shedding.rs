@@ -5,6 +5,7 @@
 
 use std::cell::Cell;
 use std::convert::Infallible;
+use std::time::Duration;
 
 use crossbeam::utils::CachePadded;
 use ratelimit_cluster::proxy::Hop;
@@ -19,7 +20,6 @@ use ratelimit_engine::storage::time_in_writes;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 
-use super::CheckTerms;
 use super::backend::Guarded;
 use crate::admission::hot_keys::HotKeyDetector;
 use crate::admission::shedder::{Arrival, LoadShedder, Priority};
@@ -45,6 +45,14 @@ pub(super) const HOT_KEY: WireError = WireError::KeyOverloaded { retry_ms: RETRY
 thread_local! {
     /// Set by [`Shedding::run_marker`]. Other threads shed nothing.
     static WORKER_INDEX: Cell<Option<usize>> = const { Cell::new(None) };
+}
+
+/// What a check inherits from the request that it arrived in.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CheckTerms {
+    pub(crate) timeout: Duration,
+    /// The checks that the caller has outstanding. The more, the sooner a busy node refuses it.
+    pub(crate) load: usize,
 }
 
 /// A check that is not started: its index in its batch, and its error.

@@ -16,7 +16,7 @@ use ratelimit_engine::{CheckMode, CheckResult, Resolver};
 
 use super::CHECK_TIMEOUT;
 use super::pipeline::{Reply, write_replies};
-use crate::dispatch::{CheckBatch, CheckTerms, Dispatcher, poll_once};
+use crate::dispatch::{AdmittedChecks, CheckBatch, CheckTerms, Dispatcher, poll_once};
 
 /// Batches that wait for their commits or for other nodes at the same time, and are answered in
 /// order.
@@ -98,7 +98,7 @@ impl<'a> PendingReplies<'a> {
         };
         let start = pin!(async {
             let mode = CheckMode::Consume;
-            let admitted = dispatcher.gate().admit_checks(checks, mode, terms).await?;
+            let admitted = AdmittedChecks::admit(dispatcher, checks, mode, terms).await?;
             let started = CheckBatch::start(dispatcher, checks, mode, |_| admitted.terms);
             Ok((admitted, started))
         });
