@@ -19,6 +19,7 @@ mod forward_auth;
 mod http;
 mod https;
 mod idle_connections;
+mod layers;
 mod layout;
 mod macos;
 mod mutations;
