@@ -4,8 +4,8 @@
 //! other. Responses are matched to requests by id and may arrive in any order.
 //!
 //! Every variant of [`RequestBody`] and [`ResponseBody`] can [gain optional
-//! fields](crate::encoding::extensible), because it ends with its frame. So can the types that are marked
-//! `extensible!`. A node that forwards a message passes on only the fields that it knows.
+//! fields](crate::encoding::extensible), because it ends with its frame. So can the types that are
+//! marked `extensible!`. A node that forwards a message passes on only the fields that it knows.
 
 use std::iter;
 use std::time::Duration;

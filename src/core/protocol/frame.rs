@@ -89,7 +89,8 @@ pub fn decode<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, FrameError> {
     }
 }
 
-/// Decodes a frame's body as a struct or an enum that [can gain fields](crate::encoding::extensible).
+/// Decodes a frame's body as a struct or an enum that
+/// [can gain fields](crate::encoding::extensible).
 #[inline]
 pub fn decode_extensible<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, FrameError> {
     T::deserialize(Reader::new(body)).map_err(FrameError::Undecodable)
