@@ -7,7 +7,7 @@ use ratelimit_client::admin::Admin;
 pub(crate) use ratelimit_cluster::overview::fixtures;
 pub(crate) use ratelimit_cluster::overview::{
     ClusterPoller, ClusterSnapshot, Health, HealthState, NoResponse, NodeReply, NodeSummary,
-    SlotAssignment, SlotMove, SlotRange, UnreachableNode, damage_of, find_member, has_departed,
+    SlotAssignment, SlotMove, SlotRange, UnreachableNode, damage_of, find_member,
     lost_slots_warning, warnings,
 };
 

@@ -3,7 +3,6 @@
 use ratelimit_client::Error;
 use ratelimit_client::admin::{Admin, RingNode, RingStatus};
 
-use crate::cluster::has_departed;
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
 use crate::format::{DisplayNodeId, join};
@@ -94,7 +93,7 @@ pub(crate) fn resolve_node<'r>(ring: &'r RingStatus, name: &str) -> Result<&'r R
         }
     };
 
-    let members = || ring.nodes.iter().filter(|node| !has_departed(node.state));
+    let members = || ring.nodes.iter().filter(|node| !node.state.has_departed());
     let mut matches: Vec<_> = members().filter(is_match).collect();
     if matches.is_empty() {
         matches = ring.nodes.iter().filter(is_match).collect();

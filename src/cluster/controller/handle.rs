@@ -17,7 +17,6 @@ use tokio::time::{sleep, timeout};
 
 use super::driver::downtime::FreezeStats;
 use crate::catalog::CatalogService;
-use crate::overview::has_departed;
 use crate::proxy::Forwarder;
 use crate::vitals::VitalsMonitor;
 
@@ -167,7 +166,7 @@ pub struct ClusterView {
 impl ClusterView {
     /// How many of `nodes` are no longer members.
     pub(crate) fn departed_nodes(&self) -> usize {
-        let departed = self.nodes.iter().filter(|node| has_departed(node.state));
+        let departed = self.nodes.iter().filter(|node| node.state.has_departed());
         departed.count()
     }
 }

@@ -14,7 +14,7 @@ use super::advice::{Finding, NextStep, NodeRef, Recovery};
 use super::format::{DisplayNodeId, plural};
 use super::obstacle::in_sync_replicas;
 use super::redundancy::{abbreviate, served_slots};
-use super::report::{NodeReport, find_member, has_departed};
+use super::report::{NodeReport, find_member};
 use super::snapshot::ClusterSnapshot;
 
 /// A contradiction ends by itself if one side still has a quorum, and overtakes the other. This
@@ -107,7 +107,9 @@ impl<'a> Contradictions<'a> {
     fn nodes_to_remove(&self, kept: &NodeReport, copy: &Contradiction) -> BTreeSet<DisplayNodeId> {
         let nodes = self.cluster.nodes.iter();
         let silent = nodes
-            .filter(|node| node.report.is_none() && !node.state.is_some_and(has_departed))
+            .filter(|node| {
+                node.report.is_none() && !node.state.is_some_and(NodeState::has_departed)
+            })
             .map(|node| node.id);
         let is_removed = |node| {
             find_member(&kept.ring, node).is_some_and(|entry| entry.state == NodeState::Removed)

@@ -19,7 +19,7 @@ use super::fitness::{full_disk, mention_unfitness, unfitness_notice, untrusted_c
 use super::format::{DisplayNodeId, escape, plural, sentence};
 use super::policy_files::stale_policy_files;
 use super::redundancy::{TWO_COPIES, abbreviate};
-use super::report::{NodeReport, has_departed};
+use super::report::NodeReport;
 use super::slowness::{explains_its_links, explains_lag, measured_causes};
 use super::snapshot::{ClusterSnapshot, NodeSummary};
 use super::upgrade::upgrade_notice;
@@ -296,7 +296,7 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
         let served = redundancy.served_by(node.id);
         let idle = redundancy.unserved_of(Some(node.id));
         match node.report {
-            None if node.state.is_some_and(has_departed) => {
+            None if node.state.is_some_and(NodeState::has_departed) => {
                 unserved += idle;
                 if idle > 0 && node.state == Some(NodeState::Removed) {
                     removed_owners.push(node);

@@ -47,7 +47,7 @@ pub use self::poller::{ClusterPoller, PollError};
 pub use self::redundancy::Redundancy;
 pub use self::report::{
     CheckRates, NoResponse, NodeReply, NodeReport, UnreachableNode, damage_of, damaged_status,
-    find_member, has_departed,
+    find_member,
 };
 pub use self::slots::{SlotAssignment, SlotMove, SlotRange};
 pub use self::snapshot::{ClusterSnapshot, NodeSummary};

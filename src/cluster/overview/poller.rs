@@ -19,9 +19,7 @@ use tokio::time::sleep;
 use tokio::{join, select};
 
 use super::format::DisplayNodeId;
-use super::report::{
-    CounterSample, NoResponse, NodeReply, NodeReport, damage_of, find_member, has_departed,
-};
+use super::report::{CounterSample, NoResponse, NodeReply, NodeReport, damage_of, find_member};
 
 /// How long a node may stay silent once another has responded. Connecting takes two round trips,
 /// or three if the node is busy, so this suffices for a round-trip time of 250 ms.
@@ -360,7 +358,7 @@ impl<'a> Round<'a> {
 
     fn discover(&mut self, member: &RingNode, reporter: DisplayNodeId) {
         let node = DisplayNodeId(member.node);
-        if has_departed(member.state)
+        if member.state.has_departed()
             || self.members.contains_key(&node)
             || self.members.len() >= MAX_NODES
         {

@@ -7,7 +7,7 @@ use ratelimit_client::admin::{ReplicaGroup, RingReplicas};
 
 use super::format::{DisplayNodeId, join, plural};
 use super::obstacle::{Candidate, Obstacle, critical_replicas, in_sync_replicas};
-use super::report::{NodeReply, NodeReport, has_departed};
+use super::report::{NodeReply, NodeReport};
 use super::slots::{SlotAssignment, most_common};
 
 /// A message names at most this many nodes or pairs, and counts the rest.
@@ -250,7 +250,7 @@ pub(super) fn abbreviate(items: impl ExactSizeIterator<Item = String>) -> String
 fn responding_members(reports: &[&NodeReport]) -> BTreeSet<DisplayNodeId> {
     let mut members: BTreeSet<DisplayNodeId> = reports.iter().map(|report| report.node()).collect();
     for entry in reports.iter().flat_map(|report| &report.ring.nodes) {
-        if has_departed(entry.state) {
+        if entry.state.has_departed() {
             members.remove(&DisplayNodeId(entry.node));
         }
     }

@@ -2,9 +2,7 @@
 
 use std::fmt;
 
-use ratelimit_client::admin::{
-    NodeLoad, NodeState, NodeStatus, RingNode, RingStatus, StorageHealth,
-};
+use ratelimit_client::admin::{NodeLoad, NodeStatus, RingNode, RingStatus, StorageHealth};
 use serde::Serialize;
 
 use super::format::{DisplayNodeId, escape, per_second};
@@ -171,11 +169,6 @@ impl CounterSample {
             denials: rate(now.denials, before.denials),
         }
     }
-}
-
-/// Returns whether a node is no longer a member. The ring lists such nodes forever.
-pub const fn has_departed(state: NodeState) -> bool {
-    matches!(state, NodeState::Left | NodeState::Removed)
 }
 
 pub fn find_member(ring: &RingStatus, node: DisplayNodeId) -> Option<&RingNode> {

@@ -9,9 +9,7 @@ use ratelimit_client::admin::{
 use super::format::{DisplayNodeId, PolicyHash, escape, plural};
 use super::obstacle::Candidate;
 use super::redundancy::{Redundancy, find_obstacle};
-use super::report::{
-    NoResponse, NodeReply, NodeReport, UnreachableNode, find_member, has_departed,
-};
+use super::report::{NoResponse, NodeReply, NodeReport, UnreachableNode, find_member};
 use super::slots::{SlotAssignment, most_common};
 
 /// The cluster as most of its nodes see it.
@@ -47,7 +45,7 @@ impl<'a> ClusterSnapshot<'a> {
         let mut nodes: Vec<_> = ids
             .into_iter()
             .map(|id| NodeSummary::new(id, replies, &slots))
-            .filter(|node| !node.state.is_some_and(has_departed) || node.slots > 0)
+            .filter(|node| !node.state.is_some_and(NodeState::has_departed) || node.slots > 0)
             .collect();
         nodes.sort_by_cached_key(|node| natural_sort_key(&node.address));
 

@@ -12,7 +12,6 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
-use ratelimit_cluster::overview::has_departed;
 use ratelimit_core::protocol::admin::{
     FailureReason, NodeState, NodeStatus, PolicyFileState, RingStatus, UNKNOWN_POLICIES_LABEL,
 };
@@ -353,7 +352,7 @@ fn write_cluster(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingSta
     });
     // A node and its replacement can have the same address, but a series must not appear twice.
     let mut down_by_address = BTreeMap::<_, u64>::new();
-    for member in ring.nodes.iter().filter(|node| !has_departed(node.state)) {
+    for member in ring.nodes.iter().filter(|node| !node.state.has_departed()) {
         let labels = [("address", member.address.as_str())];
         *down_by_address.entry(labels).or_default() |= u64::from(member.state == NodeState::Down);
     }

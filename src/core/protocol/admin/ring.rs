@@ -141,6 +141,12 @@ impl NodeState {
     pub fn as_str(self) -> &'static str {
         self.into()
     }
+
+    /// Whether the node is no longer a member. The ring lists such nodes forever.
+    #[cfg(feature = "internals")]
+    pub const fn has_departed(self) -> bool {
+        matches!(self, Self::Left | Self::Removed)
+    }
 }
 
 /// A hand-off in progress.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ratelimit_client::admin::{NodeState, RingNode, RingStatus};
 
-use crate::cluster::{NodeReply, SlotAssignment, find_member, has_departed};
+use crate::cluster::{NodeReply, SlotAssignment, find_member};
 use crate::error::{CliError, Exit};
 use crate::format::{DisplayNodeId, join, plural};
 
@@ -60,7 +60,7 @@ impl<'a> Removal<'a> {
     /// Both hold for a slot with two copies of three. With fewer replicas, every write needs all of
     /// them, so one copy is enough.
     pub(super) fn check_copies(&self) -> Result<(), CliError> {
-        if has_departed(self.member.state) {
+        if self.member.state.has_departed() {
             return Ok(());
         }
         let needed = if self.has_three_replicas() { 2 } else { 1 };
@@ -155,7 +155,9 @@ impl<'a> Removal<'a> {
     /// Warns if too few nodes will remain for the configured number of replicas.
     pub(super) fn replica_warning(&self) -> Option<String> {
         let remains = |node: &&RingNode| {
-            node.node != self.member.node && !node.status.is_draining() && !has_departed(node.state)
+            node.node != self.member.node
+                && !node.status.is_draining()
+                && !node.state.has_departed()
         };
         let remaining = self.ring.nodes.iter().filter(remains).count();
         let replicas = self.ring.replicas.as_ref()?;
@@ -179,7 +181,7 @@ impl<'a> Removal<'a> {
             .ring
             .nodes
             .iter()
-            .filter(|node| !has_departed(node.state));
+            .filter(|node| !node.state.has_departed());
         let replicas = self.ring.replicas.as_ref();
         replicas.is_some_and(|replicas| replicas.wanted == 3) && members.count() >= 3
     }

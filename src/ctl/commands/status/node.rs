@@ -10,7 +10,7 @@ use ratelimit_client::admin::{
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cluster::{SlotAssignment, damage_of, has_departed, lost_slots_warning};
+use crate::cluster::{SlotAssignment, damage_of, lost_slots_warning};
 use crate::format::{
     DisplayNodeId, PolicyHash, bytes, duration, escape, join, number, plural, with_percent,
 };
@@ -260,7 +260,7 @@ struct ClusterSection {
 
 impl ClusterSection {
     fn new(ring: &RingStatus) -> Self {
-        let members = || ring.nodes.iter().filter(|m| !has_departed(m.state));
+        let members = || ring.nodes.iter().filter(|m| !m.state.has_departed());
         let mut states = BTreeMap::new();
         for member in members() {
             *states.entry(member.state.as_str()).or_default() += 1;
