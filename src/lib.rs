@@ -22,6 +22,7 @@
 //! | `sim` | the deterministic simulator |
 //! | `ctl` | `ratelimitctl`, the admin CLI |
 //! | `server` | the QUIC, HTTP, gRPC and Redis frontends, and the node that composes everything |
+//! | `presentation` | what both programs show: the cluster's health with its advice, JSON, and progress |
 //! | `cluster` | forwarding, consensus, replication, slot transfer and gossip |
 //! | `engine` | one node's limiter: the table of keys and the write-ahead log (WAL) |
 //! | `client` | the client that sends each request to the owner of its key, or to a nearer replica |

@@ -9,7 +9,6 @@
 //! | [`admin`] | admin requests and node status | yes |
 //! | [`audit`] | logs who has changed what | yes |
 //! | [`init`] | creates a cluster from nodes that wait for one | yes |
-//! | [`overview`] | polls all nodes and merges their views, for the CLI and the console | yes |
 //! | [`activity`] | the last 15 minutes of this node's traffic | no |
 //! | [`vitals`] | measures this node's CPU, disk and packet loss | no |
 //! | [`controller`] | one thread that drives the state machines below and executes their effects | yes |
@@ -56,7 +55,6 @@ mod escrow;
 pub mod gossip;
 pub mod init;
 mod options;
-pub mod overview;
 pub mod peer;
 pub mod proxy;
 pub(crate) mod replication;

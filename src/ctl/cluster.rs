@@ -1,11 +1,11 @@
-//! Queries every node of a cluster, through [`ratelimit_cluster::overview`].
+//! Queries every node of a cluster, through [`ratelimit_presentation::overview`].
 
 use futures_util::future::join_all;
 use ratelimit_client::Error;
 use ratelimit_client::admin::Admin;
 #[cfg(test)]
-pub(crate) use ratelimit_cluster::overview::fixtures;
-pub(crate) use ratelimit_cluster::overview::{
+pub(crate) use ratelimit_presentation::overview::fixtures;
+pub(crate) use ratelimit_presentation::overview::{
     ClusterPoller, ClusterSnapshot, Health, HealthState, NoResponse, NodeReply, NodeSummary,
     SlotAssignment, SlotMove, SlotRange, UnreachableNode, damage_of, find_member,
     lost_slots_warning, warnings,

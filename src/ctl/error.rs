@@ -3,9 +3,9 @@
 use std::fmt;
 
 use ratelimit_client::{ConnectError, Error};
-use ratelimit_cluster::overview::PollError;
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_server::cli::output_file::OutputError;
+use ratelimit_presentation::cli::output_file::OutputError;
+use ratelimit_presentation::overview::PollError;
 
 use crate::output::{self, StdoutError};
 

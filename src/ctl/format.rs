@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use ratatui::text::Span;
-pub(crate) use ratelimit_cluster::overview::format::{
-    DisplayNodeId, PolicyHash, escape, escape_truncated, join, number, per_second, plural,
-};
 use ratelimit_core::policy::descriptors::{EntryMatch, ValueMatch};
 use ratelimit_core::types::HumanDuration;
 pub(crate) use ratelimit_core::types::escape_key;
+pub(crate) use ratelimit_presentation::overview::format::{
+    DisplayNodeId, PolicyHash, escape, escape_truncated, join, number, per_second, plural,
+};
 use time::OffsetDateTime;
 
 /// Formats a Unix time as `2015-05-17 10:05:03 UTC`.

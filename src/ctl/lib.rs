@@ -31,7 +31,7 @@ mod watch;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use ratelimit_server::cli::pages;
+use ratelimit_presentation::cli::pages;
 
 use crate::connect::{Connector, block_on};
 use crate::error::{CliError, EXIT_CODES_HELP, Exit};

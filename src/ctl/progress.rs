@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use ratelimit_server::cli::progress::{POLL_INTERVAL, clear_status, eprint_status};
+use ratelimit_presentation::cli::progress::{POLL_INTERVAL, clear_status, eprint_status};
 
 /// A command that ends sooner shows nothing.
 const DELAY: Duration = Duration::from_secs(1);

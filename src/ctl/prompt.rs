@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal};
 
-use ratelimit_server::cli::progress::eprint_status;
+use ratelimit_presentation::cli::progress::eprint_status;
 
 use crate::error::{CliError, Exit};
 

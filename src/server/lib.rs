@@ -3,7 +3,6 @@
 //! - [`node`] composes the engine, the cluster and the frontends into a running node.
 //! - [`daemon`] is `ratelimitd`: it adds arguments, signals and logging to a node.
 //! - [`testing`] runs a node inside an application's tests.
-//! - [`cli`] has what the commands of `ratelimitd` and `ratelimitctl` share.
 //! - [`telemetry`] writes logs and exports traces.
 //!
 //! # Frontends
@@ -31,7 +30,6 @@
 
 mod admission;
 mod auth;
-pub mod cli;
 pub mod daemon;
 mod dispatch;
 mod frontend;
@@ -46,7 +44,6 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use self::http::json;
 #[cfg(feature = "test-util")]
 pub use self::resp::fuzz::fuzz_resp;
 

@@ -7,11 +7,11 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use ratelimit_cluster::overview::{
-    ClusterPoller, ClusterSnapshot, Finding, Health, NextStep, NodeRef, Recovery,
-};
 use ratelimit_core::protocol::admin::{NodeCommand, NodeState};
 use ratelimit_core::types::{NodeId, Slot, SlotConfig};
+use ratelimit_presentation::overview::{
+    ClusterPoller, ClusterSnapshot, Finding, Health, NextStep, NodeRef, Recovery,
+};
 
 use crate::hardware::network::MachineId;
 use crate::machine::Crash;

@@ -30,7 +30,7 @@ run_golden_tests_on_arm64() {
     selection+=(--package "ratelimit-$crate")
   done < <(grep -l ratelimit-golden src/*/Cargo.toml | cut -d/ -f2)
   # The tests are short, so optimising our crates again would cost more than it saves.
-  for crate in core algorithm config transport client engine cluster server; do
+  for crate in core algorithm config transport client engine cluster presentation server; do
     selection+=(--config "profile.release.package.ratelimit-$crate.opt-level=0")
   done
 

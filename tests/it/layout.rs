@@ -158,7 +158,7 @@ fn imports(directory: &str, extension: &str) -> BTreeMap<PathBuf, BTreeSet<PathB
 /// Files that import each other can only be understood together.
 #[test]
 fn files_do_not_import_each_other() {
-    let mut remaining = imports("src/cluster/overview", "rs");
+    let mut remaining = imports("src/presentation/overview", "rs");
     remaining.extend(imports("src/core/api", "rs"));
     remaining.extend(imports("src/sdk/typescript/src", "ts"));
 

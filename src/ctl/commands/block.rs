@@ -5,7 +5,7 @@ use std::time::Duration;
 use ratelimit_client::admin::LimitInspection;
 use ratelimit_core::api::Key;
 use ratelimit_core::policy::{KeyOverride, LimitKind, OverridePatch};
-use ratelimit_server::json::{OverrideBody, OverrideChangeBody};
+use ratelimit_presentation::json::{OverrideBody, OverrideChangeBody};
 use serde::Serialize;
 
 use super::denial_blocks;

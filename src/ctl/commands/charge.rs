@@ -2,7 +2,7 @@
 
 use ratelimit_core::api::{Charge, Check, Error};
 use ratelimit_core::protocol::client::UNLIMITED_PERMITS;
-use ratelimit_server::json::{ChargeBody, ChargesBody};
+use ratelimit_presentation::json::{ChargeBody, ChargesBody};
 use serde::Serialize;
 
 use super::check::CheckList;

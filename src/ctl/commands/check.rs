@@ -7,7 +7,7 @@ use ratelimit_core::api::{AtomicDecision, Check, CheckOptions, Error, RateLimite
 use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::{Limits, MAX_LIMITS};
 use ratelimit_core::types::Source;
-use ratelimit_server::json::{DecisionBody, DecisionsBody};
+use ratelimit_presentation::json::{DecisionBody, DecisionsBody};
 use serde::Serialize;
 
 use crate::connect::Connector;

@@ -5,7 +5,7 @@ use ratelimit_client::Client;
 use ratelimit_core::api::{Error, Key, KeyBackend as _, KeyTarget};
 use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::listing::{ListEntry, ListFilter, ListRequest};
-use ratelimit_server::cli::progress::clear_status;
+use ratelimit_presentation::cli::progress::clear_status;
 use serde::Serialize;
 
 use crate::connect::{Connector, REQUEST_TIMEOUT};

@@ -17,8 +17,8 @@ use ratelimit_engine::backup::{
     BackupDecoder, BackupSummary, Restore, RestoreError, RestoreOptions,
 };
 use ratelimit_engine::clock::wall_now_ms;
-use ratelimit_server::cli::data_dir_owner;
-use ratelimit_server::cli::progress::clear_status;
+use ratelimit_presentation::cli::data_dir_owner;
+use ratelimit_presentation::cli::progress::clear_status;
 use ratelimit_transport::secret_file;
 use serde::Serialize;
 

@@ -5,8 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, Args, Parser, Subcommand};
 use ratelimit_config::{LogFormat, NodeFlags, parse_listen_address};
-
-use crate::cli::pages::{Completions, Man};
+use ratelimit_presentation::cli::pages::{Completions, Man};
 
 /// Run a node of the distributed rate limiter
 #[derive(Debug, Parser)]

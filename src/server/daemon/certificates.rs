@@ -12,11 +12,10 @@ use ratelimit_core::api::CertError;
 use ratelimit_core::types::{Role, parse_host_port};
 use ratelimit_engine::recovery::verify::is_initialized;
 use ratelimit_engine::storage::data_dir::PARTIAL_FILE_PREFIX;
+use ratelimit_presentation::cli::data_dir_owner;
 use ratelimit_transport::atomic_file::IfExists;
 use ratelimit_transport::certs::{CertificateAuthority, keep_copy};
 use ratelimit_transport::tls::{Credentials, is_valid_for, load_allow_expired};
-
-use crate::cli::data_dir_owner;
 
 /// Generates a CA and one certificate per role in `dir`, valid for `hosts` and loopback.
 pub(crate) fn generate(dir: &Path, hosts: &[String]) -> anyhow::Result<()> {

@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 use ratelimit_config::{ConfigError, HttpConfig, NodeConfig, NodeFlags};
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_engine::storage::data_dir::is_foreign;
+use ratelimit_presentation::cli::data_dir_owner::describe_user;
 use rustix::fs::Access;
 use rustix::io::Errno;
 use rustix::process::{getegid, geteuid};
 
-use crate::cli::data_dir_owner::describe_user;
 use crate::daemon::arguments::{Command, Start};
 use crate::daemon::config_file;
 use crate::daemon::first_steps::{absolute, quote};

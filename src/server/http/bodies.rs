@@ -1,7 +1,7 @@
 //! The JSON bodies of the HTTP API. Their field names and doc comments are public, because the
 //! schemas in `/openapi.json` are derived from them.
 //!
-//! Those that `ratelimitctl` prints too are in [`super::json`].
+//! Those that `ratelimitctl` prints too are in [`ratelimit_presentation::json`].
 
 use std::borrow::Cow;
 
@@ -10,12 +10,12 @@ use ratelimit_core::policy::{MAX_LIMITS, MAX_NOTE_BYTES};
 use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, MAX_WAIT_MS};
 use ratelimit_core::protocol::object::objects;
 use ratelimit_core::types::MAX_KEY_BYTES;
+use ratelimit_presentation::json::{DecisionsBody, KeyUsageBody, TaggedOverrideBody};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::json::{DecisionsBody, KeyUsageBody, TaggedOverrideBody};
 use crate::frontend::openapi::exclusive_variants;
 
 pub(super) const DEFAULT_COST: u64 = 1;

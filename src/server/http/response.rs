@@ -13,12 +13,12 @@ use ratelimit_core::protocol::client::{CheckRequest, WireDecision, WireSource};
 use ratelimit_core::types::{
     HeaderStyle, HumanDuration, Quota, QuotaUsage, ceil_seconds, render_quotas,
 };
+use ratelimit_presentation::json::{DecisionBody, DecisionsBody, NamedLimit};
 use serde::Serialize;
 use smallvec::SmallVec;
 
 use super::problem::{ApiError, Problem, json_response};
 use crate::http::bodies::{DenialBody, OpenReservation};
-use crate::http::json::{DecisionBody, DecisionsBody, NamedLimit};
 
 /// Builds an `application/json` response.
 pub(super) fn json(status: StatusCode, body: &impl Serialize) -> Response {

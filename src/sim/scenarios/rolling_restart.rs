@@ -4,8 +4,10 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use rand::{random_bool, random_range};
-use ratelimit_cluster::overview::{Candidate, ClusterPoller, ClusterSnapshot, NodeReply, Obstacle};
 use ratelimit_core::types::SlotConfig;
+use ratelimit_presentation::overview::{
+    Candidate, ClusterPoller, ClusterSnapshot, NodeReply, Obstacle,
+};
 
 use super::availability::{self, Probes};
 use crate::hardware::network::MachineId;

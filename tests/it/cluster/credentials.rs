@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distributed_rate_limiter::Role;
 use distributed_rate_limiter::admin::RingStatus;
-use ratelimit_cluster::overview::{ClusterSnapshot, Health, NodeReply, NodeReport};
+use ratelimit_presentation::overview::{ClusterSnapshot, Health, NodeReply, NodeReport};
 use ratelimit_transport::atomic_file::IfExists;
 use ratelimit_transport::certs::CertificateAuthority;
 use ratelimit_transport::tls::load_allow_expired;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ratelimit_client::admin::{Admin, NodeCommand, NodeStatus};
 use ratelimit_engine::clock::mono_now;
-use ratelimit_server::cli::progress::POLL_INTERVAL;
+use ratelimit_presentation::cli::progress::POLL_INTERVAL;
 use serde::Serialize;
 use tokio::time::sleep;
 

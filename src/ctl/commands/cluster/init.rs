@@ -6,7 +6,9 @@ use std::time::Duration;
 use ratelimit_client::admin::{Admin, InitOutcome};
 use ratelimit_config::parse_duration;
 use ratelimit_engine::clock::mono_now;
-use ratelimit_server::cli::progress::{FormingProgress, POLL_INTERVAL, describe_remaining_slots};
+use ratelimit_presentation::cli::progress::{
+    FormingProgress, POLL_INTERVAL, describe_remaining_slots,
+};
 use serde::Serialize;
 use tokio::time::sleep;
 

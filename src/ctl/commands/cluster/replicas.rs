@@ -2,7 +2,9 @@
 
 use ratelimit_client::admin::{Admin, NodeCommand, RingReplicas};
 use ratelimit_engine::clock::mono_now;
-use ratelimit_server::cli::progress::{POLL_INTERVAL, StallDetector, clear_status, eprint_status};
+use ratelimit_presentation::cli::progress::{
+    POLL_INTERVAL, StallDetector, clear_status, eprint_status,
+};
 use serde::Serialize;
 use tokio::time::sleep;
 

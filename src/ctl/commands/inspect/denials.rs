@@ -1,6 +1,6 @@
 //! Shows a key's recent denials.
 
-use ratelimit_cluster::overview::{DenialCount, RecentDenials};
+use ratelimit_presentation::overview::{DenialCount, RecentDenials};
 
 use crate::format::{escape, format_utc, format_utc_minute, number};
 use crate::output::{Page, RED, Table, YELLOW};

@@ -1,6 +1,6 @@
 //! What decides a key's limits, and when its next check would be allowed.
 
-use ratelimit_server::json::{
+use ratelimit_presentation::json::{
     ExplanationBody, FileOverrideBody, LimitSource, NextCheckBody, OtherKeysBody, SettingsBody,
 };
 

@@ -13,14 +13,14 @@ use ratelimit_client::admin::{
 };
 use ratelimit_client::internal::key_hasher;
 use ratelimit_client::{Client, Error};
-use ratelimit_cluster::overview::RecentDenials;
 use ratelimit_core::api::{Key, KeyBackend as _, KeyTarget};
 use ratelimit_core::policy::{LimitKind, Limits};
 use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::client::{Namespace, PolicyRef};
 use ratelimit_core::types::KeyHash;
 use ratelimit_engine::clock::wall_now_ms;
-use ratelimit_server::json::{ExplanationBody, OverrideBody};
+use ratelimit_presentation::json::{ExplanationBody, OverrideBody};
+use ratelimit_presentation::overview::RecentDenials;
 use serde::Serialize;
 
 use super::check::limits_from_flags;

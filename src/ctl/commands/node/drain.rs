@@ -3,7 +3,9 @@
 use ratelimit_client::Error;
 use ratelimit_client::admin::{NodeCommand, NodeState, RingNode, RingStatus};
 use ratelimit_engine::clock::mono_now;
-use ratelimit_server::cli::progress::{POLL_INTERVAL, StallDetector, clear_status, eprint_status};
+use ratelimit_presentation::cli::progress::{
+    POLL_INTERVAL, StallDetector, clear_status, eprint_status,
+};
 use strum::Display;
 use tokio::time::sleep;
 

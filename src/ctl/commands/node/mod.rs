@@ -11,7 +11,7 @@ use clap::Subcommand;
 use drain::{DrainGoal, DrainOutcome};
 use ratelimit_client::admin::{Admin, NodeCommand, RingStatus};
 use ratelimit_config::parse_duration;
-use ratelimit_server::cli::progress::clear_status;
+use ratelimit_presentation::cli::progress::clear_status;
 use remove::Removal;
 use serde::Serialize;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_engine::clock::mono_now;
-use ratelimit_server::cli::progress::{POLL_INTERVAL, eprint_status};
+use ratelimit_presentation::cli::progress::{POLL_INTERVAL, eprint_status};
 use tokio::time::sleep;
 
 use crate::cluster::{ClusterPoller, ClusterSnapshot};

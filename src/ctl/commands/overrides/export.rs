@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use ratelimit_core::api::OverrideFilter;
 use ratelimit_core::policy::OverrideLayer;
 use ratelimit_engine::clock;
-use ratelimit_server::cli::output_file::{FileKind, OutputFile, ReplaceArgs};
-use ratelimit_server::json::OverrideBody;
+use ratelimit_presentation::cli::output_file::{FileKind, OutputFile, ReplaceArgs};
+use ratelimit_presentation::json::OverrideBody;
 use serde::Serialize;
 
 use super::line::ExportLine;

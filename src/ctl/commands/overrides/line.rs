@@ -3,7 +3,7 @@
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::{KeyOverride, OverrideLayer, looks_like_other_keys};
 use ratelimit_core::types::KeyHash;
-use ratelimit_server::json::OverrideBody;
+use ratelimit_presentation::json::OverrideBody;
 use serde::{Deserialize, Serialize};
 
 use crate::import::fields;

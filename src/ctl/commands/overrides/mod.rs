@@ -12,7 +12,7 @@ use clap::Subcommand;
 use ratelimit_core::policy::{
     KeyOverride, Limits, OverrideChange, OverrideField, OverrideLayer, OverridePatch,
 };
-use ratelimit_server::json::{OverrideBody, OverrideChangeBody};
+use ratelimit_presentation::json::{OverrideBody, OverrideChangeBody};
 use serde::Serialize;
 
 use self::args::{Target, TargetArgs, parse_expiry};

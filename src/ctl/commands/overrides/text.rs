@@ -1,6 +1,6 @@
 //! An override as text.
 
-use ratelimit_server::json::OverrideBody;
+use ratelimit_presentation::json::OverrideBody;
 
 use crate::format::{duration, escape, escape_key};
 use crate::output::{Page, Render};

@@ -17,10 +17,10 @@ use clap::Subcommand;
 use diff::{ChangeKind, PolicyChange};
 use ratelimit_client::Error;
 use ratelimit_client::admin::{ActivePolicies, Admin, PolicyTag};
-use ratelimit_cluster::overview::nodes_with_differing_file;
 use ratelimit_config::{MAX_POLICY_TEXT_BYTES, PolicyFile};
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::text;
+use ratelimit_presentation::overview::nodes_with_differing_file;
 use serde::Serialize;
 use tokio::time::sleep;
 

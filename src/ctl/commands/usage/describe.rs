@@ -1,7 +1,7 @@
 //! The words that both forms of `usage` print.
 
 use ratelimit_core::policy::Algorithm;
-use ratelimit_server::json::{BlockBody, LimitUsage};
+use ratelimit_presentation::json::{BlockBody, LimitUsage};
 
 use crate::format::duration;
 

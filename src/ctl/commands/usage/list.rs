@@ -8,7 +8,7 @@ use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::listing::{
     ListEntry, ListFilter, ListRequest, WireUsageEntry, counts_towards_share, highest_share,
 };
-use ratelimit_server::json::{KeyUsageBody, LimitUsage};
+use ratelimit_presentation::json::{KeyUsageBody, LimitUsage};
 use serde::{Serialize, Serializer};
 use strum::VariantArray;
 

@@ -11,7 +11,7 @@ use ratelimit_client::Client;
 use ratelimit_client::call::Key;
 use ratelimit_core::policy::Limit;
 use ratelimit_core::protocol::client::Namespace;
-use ratelimit_server::json::{LimitUsage, UsageBody};
+use ratelimit_presentation::json::{LimitUsage, UsageBody};
 use serde::Serialize;
 
 use super::check::InlineLimits;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use axum::body::Body;
 use http::{Method, StatusCode};
 use ratelimit_core::api::charge_each;
+use ratelimit_presentation::json::{ChargeBody, ChargesBody};
 
 use super::checks::validate_charges;
 use super::{ApiRequest, ApiResult, RestApi};
 use crate::frontend::openapi::JSON;
 use crate::http::bodies::ChargeRequestBody;
-use crate::http::json::{ChargeBody, ChargesBody};
 use crate::http::openapi::{OUTAGE, RestOperation as _};
 use crate::http::problem::{Problem, json_response};
 use crate::http::request::{Param, parse_json};

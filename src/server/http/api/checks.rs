@@ -10,6 +10,7 @@ use http::{Method, Request, StatusCode, Version};
 use ratelimit_core::api::MAX_ATOMIC_CHECKS;
 use ratelimit_core::protocol::client::{CheckRequest, MAX_BATCH_SIZE, PolicyKey};
 use ratelimit_engine::CheckMode;
+use ratelimit_presentation::json::{DecisionBody, DecisionsBody};
 
 use super::waiter::{WaitParams, Waiter};
 use super::{ApiRequest, ApiResult, RestApi, atomic, forward_auth, policy_ref, validate_id};
@@ -18,7 +19,6 @@ use crate::http::bodies::{
     BatchBody, BatchResult, BatchResults, CheckBody, ChecksBody, DEFAULT_COST, KeyField, PeekBody,
     SingleCheckBody, WellFormedBatch,
 };
-use crate::http::json::{DecisionBody, DecisionsBody};
 use crate::http::key_source::CheckKey;
 use crate::http::openapi::{
     ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation as _, key_parameter,

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use http::{Method, StatusCode};
 use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::client::PolicyRef;
+use ratelimit_presentation::json::ExplanationBody;
 
 use super::keys::KeyRequest;
 use super::{ApiRequest, ApiResult, RestApi, without_namespace};
 use crate::auth::Permission;
-use crate::http::json::ExplanationBody;
 use crate::http::openapi::{INVALID_CHECK, KeyLocation, OUTAGE, RestOperation as _};
 use crate::http::problem::Problem;
 use crate::http::request::Param;

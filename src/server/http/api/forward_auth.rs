@@ -17,11 +17,11 @@ use ratelimit_config::parse_key_source;
 use ratelimit_core::api::MAX_ATOMIC_CHECKS;
 use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, PolicyRef};
 use ratelimit_core::types::KeyFrom;
+use ratelimit_presentation::json::DecisionsBody;
 
 use super::waiter::{WaitParams, Waiter};
 use super::{ApiRequest, ApiResult, RestApi, atomic};
 use crate::http::bodies::DEFAULT_COST;
-use crate::http::json::DecisionsBody;
 use crate::http::key_source::{CheckKey, KeySource};
 use crate::http::openapi::{ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};

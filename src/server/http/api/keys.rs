@@ -13,11 +13,11 @@ use ratelimit_core::policy::{MAX_LIMITS, OverrideLayer, RawLimit};
 use ratelimit_core::protocol::call::{self, CallError};
 use ratelimit_core::protocol::client::{Namespace, PolicyKey, PolicyRef, RequestBody};
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_presentation::json::UsageBody;
 
 use super::{ApiRequest, ApiResult, RestApi, policy_ref, without_namespace};
 use crate::auth::Permission;
 use crate::http::bodies::{MAX_USAGE, PauseBody, PausedBody, SetUsageBody};
-use crate::http::json::UsageBody;
 use crate::http::openapi::{INVALID_CHECK, KeyLocation, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, decode_path, parse_key, split_policy};

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use http::{Method, StatusCode};
 use ratelimit_core::api::{self, Cursor, MIN_DISK_TIMEOUT, OverrideFilter, Page, UsageFilter};
 use ratelimit_core::protocol::listing::{ListEntry, ListFilter, ListRequest};
+use ratelimit_presentation::json::{KeyUsageBody, TaggedOverrideBody};
 
 use super::{ApiRequest, ApiResult, RestApi};
 use crate::auth::Permission;
 use crate::http::bodies::{OverridesBody, UsagePageBody};
-use crate::http::json::{KeyUsageBody, TaggedOverrideBody};
 use crate::http::openapi::{OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, QueryParams, bad_request};

@@ -11,6 +11,7 @@ use ratelimit_core::policy::{
     KeyOverride, MAX_POLICY_NAME_BYTES, OverrideField, OverrideLayer, OverridePatch, validate_note,
 };
 use ratelimit_core::protocol::call;
+use ratelimit_presentation::json::{OverrideBody, OverrideChangeBody, TaggedOverrideBody};
 use serde_json::json;
 
 use super::conditions::{apply_conditions, precondition};
@@ -19,7 +20,6 @@ use super::{ApiRequest, ApiResult, RestApi};
 use crate::auth::Permission;
 use crate::frontend::openapi::Operation;
 use crate::http::bodies::SetOverrideBody;
-use crate::http::json::{OverrideBody, OverrideChangeBody, TaggedOverrideBody};
 use crate::http::openapi::{KeyLocation, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, parse_limits};

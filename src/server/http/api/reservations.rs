@@ -9,6 +9,7 @@ use http::{Method, StatusCode};
 use ratelimit_core::api::{ReservationHandle, reserve_atomic};
 use ratelimit_core::protocol::client::MAX_BATCH_SIZE;
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_presentation::json::DecisionsBody;
 use serde_json::json;
 use serde_json::value::RawValue;
 
@@ -20,7 +21,6 @@ use crate::http::bodies::{
     MAX_TTL_MS, OpenReservation, ReserveBody, SettleBody, SettlementBody, SettlementResults,
     SettlementsBody,
 };
-use crate::http::json::DecisionsBody;
 use crate::http::openapi::{ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, bad_request, parse_json, require_json};

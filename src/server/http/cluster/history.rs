@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use ratelimit_cluster::activity::append_sample;
-use ratelimit_cluster::overview::DisplayNodeId;
 use ratelimit_core::protocol::admin::{
     ActivitySample, CheckCounts, FailureCounts, LatencyBucket, NodeActivity, PolicyActivity,
 };
+use ratelimit_presentation::overview::DisplayNodeId;
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -20,13 +20,13 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use ratelimit_client::ClientBuilder;
 use ratelimit_client::internal::call_admin;
-use ratelimit_cluster::overview::{
-    ClusterPoller, ClusterSnapshot, DisplayNodeId, NodeReply, NodeReport, Visibility,
-};
 use ratelimit_core::protocol::admin::PolicySummary;
 use ratelimit_core::protocol::call::{self, AdminCall};
 use ratelimit_core::types::MonoTime;
 use ratelimit_engine::clock::mono_now;
+use ratelimit_presentation::overview::{
+    ClusterPoller, ClusterSnapshot, DisplayNodeId, NodeReply, NodeReport, Visibility,
+};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 

@@ -1,11 +1,11 @@
 //! The response bodies. Their doc comments are published in `/openapi.json`.
 
-use ratelimit_cluster::overview::{
-    ClusterSnapshot, DisplayNodeId, Health, HealthState, NodeSummary, Visibility, unavailable_slots,
-};
 use ratelimit_core::protocol::admin::{FailureCounts, FailureReason, NodeState, PolicySummary};
 use ratelimit_core::protocol::member_status::UnfitReason;
 use ratelimit_engine::INLINE_POLICIES_LABEL;
+use ratelimit_presentation::overview::{
+    ClusterSnapshot, DisplayNodeId, Health, HealthState, NodeSummary, Visibility, unavailable_slots,
+};
 use schemars::JsonSchema;
 use serde::Serialize;
 use strum::VariantArray;

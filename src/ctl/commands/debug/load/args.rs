@@ -9,7 +9,7 @@ use clap::builder::RangedU64ValueParser;
 use ratelimit_client::internal::avoid_owners;
 use ratelimit_client::{ClientBuilder, Routing};
 use ratelimit_config::parse_duration;
-use ratelimit_server::cli::output_file::ReplaceArgs;
+use ratelimit_presentation::cli::output_file::ReplaceArgs;
 
 use super::keys::KeyDistribution;
 

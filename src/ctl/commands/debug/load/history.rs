@@ -8,7 +8,7 @@ use std::mem;
 use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 
-use ratelimit_server::cli::output_file::{FileKind, OutputFile, ReplaceArgs};
+use ratelimit_presentation::cli::output_file::{FileKind, OutputFile, ReplaceArgs};
 use tokio::sync::mpsc;
 
 use super::keys::write_key_name;

@@ -20,7 +20,7 @@ use futures_util::future::join_all;
 use history::HistoryWriter;
 use ratelimit_client::Client;
 use ratelimit_core::policy::LimitKind;
-use ratelimit_server::cli::progress::{clear_status, eprint_status};
+use ratelimit_presentation::cli::progress::{clear_status, eprint_status};
 use stats::{LiveCounters, LoadReport, LoadStats, OutcomeCounts};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};

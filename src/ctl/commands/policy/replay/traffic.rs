@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 
-use ratelimit_server::cli::progress::clear_status;
+use ratelimit_presentation::cli::progress::clear_status;
 
 use super::access_log::LineParser;
 use crate::error::{CliError, Exit};

@@ -136,12 +136,18 @@ impl ClusterPoller {
     }
 
     /// Like [`Self::poll`], for callers that must not mistake a slow node for a dead one.
+    ///
+    /// # Errors
+    /// Fails only if no node responds.
     pub async fn poll_with_full_timeout(&mut self) -> Result<Vec<NodeReply>, PollError> {
         self.poll_within(FULL_TIMEOUT).await
     }
 
     /// Like [`Self::poll`], but waits a few seconds for a silent node that its peers still hear.
     /// Only that node can say whether its CPU, its disk or its network slows it down.
+    ///
+    /// # Errors
+    /// Fails only if no node responds.
     pub async fn poll_with_slow_nodes(&mut self) -> Result<Vec<NodeReply>, PollError> {
         let mut replies = self.poll().await?;
         for _ in 0..SLOW_NODE_RETRIES {
@@ -154,6 +160,9 @@ impl ClusterPoller {
     }
 
     /// Like [`Self::poll`], but polls twice the first time, so that the rates are current.
+    ///
+    /// # Errors
+    /// Fails only if no node responds.
     pub async fn poll_with_rates(&mut self) -> Result<Vec<NodeReply>, PollError> {
         if !self.last_samples.is_empty() {
             return self.poll().await;

@@ -12,12 +12,16 @@ use ratelimit_core::protocol::hello::{HelloResponse, VERSIONS, Welcome};
 use ratelimit_core::types::Role;
 use ratelimit_transport::certs::CertificateAuthority;
 use ratelimit_transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
-use ratelimit_transport::tls::ClientAuth;
+use ratelimit_transport::tls::{ClientAuth, Credentials};
 use ratelimit_transport::with_ping_replies;
 use tokio::time::sleep;
 
 use super::{ClusterPoller, NodeReply};
-use crate::peer::tests::credentials;
+
+fn credentials(authority: &CertificateAuthority, role: Role, name: &str) -> Credentials {
+    let issued = authority.issue(role, name, &[]).unwrap();
+    authority.credentials(&issued).unwrap()
+}
 
 struct FakeNode {
     node: u128,

@@ -41,7 +41,7 @@ pub fn check(path: &Path) -> Result<(), OwnedByOtherUser> {
 
 /// For example, "user 10001 (ratelimit)". The number comes first, because a container's host knows
 /// the user by another name, or by none.
-pub(crate) fn describe_user(id: u32) -> String {
+pub fn describe_user(id: u32) -> String {
     let id = id.to_string();
     let accounts = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let name = accounts.lines().find_map(|account| {

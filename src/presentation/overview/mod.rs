@@ -1,11 +1,14 @@
 //! Queries every node of a cluster and merges their views, for `ratelimitctl` and the web console.
-//! This is not a stable interface.
 //!
 //! [`ClusterPoller`] discovers the nodes and collects a [`NodeReport`] from each.
 //! [`ClusterSnapshot`] merges the reports, taking the most common opinion where they differ.
 //! [`Health`] is the verdict on a snapshot, with a [`NextStep`] for each fault, and [`warnings()`]
 //! describes the differences. An [`Obstacle`] says why it is not yet safe to stop a node.
 //! [`RecentDenials`] combines what the nodes remember of one key.
+#![expect(
+    missing_docs,
+    reason = "only other crates of the workspace use these items"
+)]
 
 mod advice;
 mod contradiction;

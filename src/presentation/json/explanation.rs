@@ -1,9 +1,4 @@
-//! A key's explanation in JSON, as both the HTTP API and `ratelimitctl` print it. The field names
-//! and doc comments are published in `/openapi.json`.
-#![expect(
-    missing_docs,
-    reason = "the schemas describe only what a name does not"
-)]
+//! What gives a key its limits, and how its next check would be decided.
 
 use ratelimit_config::{file_override_line, file_override_table};
 use ratelimit_core::api::usage_report;
@@ -17,7 +12,9 @@ use ratelimit_core::protocol::explanation::KeyExplanation;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::json::{CauseSchema, OverrideBody, UsageBody};
+use super::decision::CauseSchema;
+use super::overrides::OverrideBody;
+use super::usage::UsageBody;
 
 /// The response to `GET /v1/explanations/{policy}/{key}`.
 #[derive(Debug, Serialize, JsonSchema)]

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
-use ratelimit_cluster::overview::SlotAssignment;
-use ratelimit_cluster::overview::format::plural;
 use ratelimit_core::types::MonoTime;
+
+use crate::overview::SlotAssignment;
+use crate::overview::format::plural;
 
 const CLEAR_LINE: &str = "\r\x1b[K";
 
