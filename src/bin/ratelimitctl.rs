@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    ratelimit_ctl::main()
+    ratelimit_ctl::main(ratelimit_server::node::check_frontend_files)
 }

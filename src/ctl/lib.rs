@@ -9,8 +9,6 @@ mod commands;
 mod connect;
 mod csv;
 mod error;
-#[cfg(test)]
-mod example_tests;
 mod format;
 mod help;
 mod import;
@@ -33,6 +31,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use ratelimit_presentation::cli::pages;
 
+pub use crate::commands::config::CheckFrontendFiles;
 use crate::connect::{Connector, block_on};
 use crate::error::{CliError, EXIT_CODES_HELP, Exit};
 use crate::output::{Output, OutputFormat, StdoutError};
@@ -126,13 +125,14 @@ pub fn command_line() -> clap::Command {
 }
 
 /// Runs `ratelimitctl` with the process's arguments.
-pub fn main() -> ExitCode {
+pub fn main(check_frontend_files: CheckFrontendFiles) -> ExitCode {
     // For `--help` and for a mistake in the arguments, clap ends the process.
     let matches = command_line().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     print_credential_warnings();
 
-    let exit = match run(cli.command, &cli.connector, Output::new(cli.output)) {
+    let output = Output::new(cli.output);
+    let exit = match run(cli.command, &cli.connector, output, check_frontend_files) {
         Ok(Exit::Success) => {
             pattern_key::note_keys(&matches);
             Exit::Success
@@ -158,7 +158,12 @@ fn print_credential_warnings() {
         .ok();
 }
 
-fn run(command: Command, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+fn run(
+    command: Command,
+    connector: &Connector,
+    output: Output,
+    check_frontend_files: CheckFrontendFiles,
+) -> Result<Exit, CliError> {
     let has_csv = matches!(&command, Command::Usage(args) if args.is_list());
     if output.is_csv() && !has_csv {
         let message = "only `usage POLICY`, without a key, prints CSV";
@@ -186,7 +191,7 @@ fn run(command: Command, connector: &Connector, output: Output) -> Result<Exit, 
         Command::Restore(args) => args.run(output),
         Command::Debug(command) => command.run(connector, output),
         Command::Certs(args) => args.run(output),
-        Command::Config(args) => args.run(output),
+        Command::Config(args) => args.run(output, check_frontend_files),
         Command::Completions(args) => {
             args.write(Cli::command()).map_err(StdoutError)?;
             Ok(Exit::Success)

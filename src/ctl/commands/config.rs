@@ -10,7 +10,6 @@ use ratelimit_config::{
 use ratelimit_core::api::CertError;
 use ratelimit_core::types::Role;
 use ratelimit_engine::recovery::verify::is_initialized;
-use ratelimit_server::node::check_frontend_files;
 use ratelimit_transport::tls::{Credentials, load_allow_expired};
 use serde::Serialize;
 
@@ -30,6 +29,12 @@ to. It reads them with your own permissions, which may differ from the node's. P
 you are not on the node's machine.
 
 The command exits with 1 if the file is invalid. Warnings do not affect the exit code.";
+
+/// Returns the errors that a starting node would find in the TLS and token files of its frontends.
+///
+/// Only the server's own loaders can tell. The binary passes them in, so that this crate need not
+/// depend on the server.
+pub type CheckFrontendFiles = fn(&NodeConfig) -> Vec<anyhow::Error>;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
@@ -52,9 +57,13 @@ enum ConfigCommand {
 }
 
 impl ConfigArgs {
-    pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
+    pub(crate) fn run(
+        self,
+        output: Output,
+        check_frontend_files: CheckFrontendFiles,
+    ) -> Result<Exit, CliError> {
         let ConfigCommand::Validate { file, no_files } = self.command;
-        let (kind, diagnostics, omitted) = match validate(&file, no_files) {
+        let (kind, diagnostics, omitted) = match validate(&file, no_files, check_frontend_files) {
             Ok((kind, diagnostics)) => (Some(kind), diagnostics, 0),
             Err(ConfigError::Invalid {
                 diagnostics,
@@ -76,7 +85,11 @@ impl ConfigArgs {
 }
 
 /// Returns the kind of the file, its warnings, and the problems with the files that it refers to.
-fn validate(file: &Path, no_files: bool) -> Result<(ConfigFileKind, Vec<Diagnostic>), ConfigError> {
+fn validate(
+    file: &Path,
+    no_files: bool,
+    check_frontend_files: CheckFrontendFiles,
+) -> Result<(ConfigFileKind, Vec<Diagnostic>), ConfigError> {
     let validated = ratelimit_config::validate(file)?;
     if no_files || validated.value != ConfigFileKind::Node {
         return Ok((validated.value, validated.warnings));
@@ -90,7 +103,7 @@ fn validate(file: &Path, no_files: bool) -> Result<(ConfigFileKind, Vec<Diagnost
     let config = node.value;
     let mut diagnostics = node.warnings;
 
-    let mut problems = credential_problems(&config);
+    let mut problems = credential_problems(&config, check_frontend_files);
     match PolicyFile::of_node(&config).load() {
         Ok(policies) => diagnostics.extend(policies.warnings),
         Err(error) if is_initialized(&config.data_dir) => {
@@ -112,7 +125,10 @@ fn validate(file: &Path, no_files: bool) -> Result<(ConfigFileKind, Vec<Diagnost
 }
 
 /// Loads the certificates and tokens as `ratelimitd serve` would.
-fn credential_problems(config: &NodeConfig) -> Vec<(Severity, anyhow::Error)> {
+fn credential_problems(
+    config: &NodeConfig,
+    check_frontend_files: CheckFrontendFiles,
+) -> Vec<(Severity, anyhow::Error)> {
     let mut problems = Vec::new();
     let dir = config.certs_dir();
     let will_be_generated =
@@ -130,7 +146,7 @@ fn credential_problems(config: &NodeConfig) -> Vec<(Severity, anyhow::Error)> {
     }
 
     for error in check_frontend_files(config) {
-        problems.push((Severity::Error, error.into()));
+        problems.push((Severity::Error, error));
     }
     problems
 }

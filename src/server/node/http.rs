@@ -74,7 +74,7 @@ impl HttpHandle {
 }
 
 /// Returns the errors that a starting node would find in the TLS and token files of `config`.
-pub fn check_frontend_files(config: &NodeConfig) -> Vec<StartError> {
+pub fn check_frontend_files(config: &NodeConfig) -> Vec<anyhow::Error> {
     let errors = [
         load_https(&config.http, &config.resp, &Revocations::default()).err(),
         Tokens::load(
@@ -85,5 +85,5 @@ pub fn check_frontend_files(config: &NodeConfig) -> Vec<StartError> {
         )
         .err(),
     ];
-    errors.into_iter().flatten().collect()
+    errors.into_iter().flatten().map(Into::into).collect()
 }

@@ -7,6 +7,7 @@ mod charge;
 mod cluster;
 mod command_tree;
 mod config;
+mod help_examples;
 mod import;
 mod inspect;
 mod load;

@@ -5,7 +5,7 @@ use regex::Regex;
 
 fn programs() -> [Command; 2] {
     [
-        crate::command_line(),
+        ratelimit_ctl::command_line(),
         ratelimit_server::daemon::command_line(),
     ]
 }
