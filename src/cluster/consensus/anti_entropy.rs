@@ -37,8 +37,9 @@ impl AntiEntropy {
         self.next_digest_at = cx.now().plus(cx.config().digest_interval);
 
         // Peers take turns in the order of their ids.
-        let next = cx.peers().iter().find(|&&peer| Some(peer) > self.last_peer);
-        if let Some(&peer) = next.or_else(|| cx.peers().first()) {
+        let peers = cx.peers().connected();
+        let next = peers.iter().find(|&&peer| Some(peer) > self.last_peer);
+        if let Some(&peer) = next.or_else(|| peers.first()) {
             self.last_peer = Some(peer);
             send_digest(cx, peer);
         }

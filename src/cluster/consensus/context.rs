@@ -1,55 +1,36 @@
-//! The state that all consensus roles share. Codes such as T5 name the rules in [`super`].
+//! The state that all consensus roles share. Codes such as R3 name the rules in [`super`].
 
 use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
-use std::time::Duration;
 
-use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotConfig, SplitMix64};
+use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotConfig};
 
+use super::ballots::Ballots;
 use super::config::ConsensusConfig;
 use super::event::{ConsensusEffect, TaskId};
 use super::ignored::{IgnoreReason, IgnoredCounts};
-use super::message::ConsensusMessage;
 use super::outbox::Outbox;
-use super::reply_timer::ReplyTimer;
+use super::peers::Peers;
 use super::slot_table::SlotTable;
 use super::state::is_well_formed;
+use super::timers::Timers;
 
-/// The least by which a [forced recovery](super::force_recovery) raises a slot's version and the
-/// ballot counter: far more than a lone node uses by restarting.
-pub(super) const FORCED_JUMP: u64 = 1 << 20;
-
-/// Counters up to this value are always plausible, even to a node that has just joined and seen
-/// none. The largest legitimate increase is forced recovery, at most 2^28 per removed node.
-const MAX_PLAUSIBLE_COUNTER: u64 = 1 << 48;
-
-/// Above [`MAX_PLAUSIBLE_COUNTER`], how far a counter may exceed the highest one seen. This keeps a
-/// faulty peer from exhausting the counter space.
-const MAX_COUNTER_JUMP: u64 = 1 << 32;
-
-/// The time, the connected peers, the slot table, the ballot counter and the effects of the current
-/// step. Passed to every role as `cx`.
+/// Passed to every role as `cx`.
+///
+/// It lends out the shared parts, and makes the changes that span several of them: for example, a
+/// promise changes the slot table and is written through the outbox.
 #[derive(Debug)]
 pub(super) struct RoleContext {
     me: NodeId,
     config: ConsensusConfig,
-    now: MonoTime,
-    rng: SplitMix64,
-    peers: BTreeSet<NodeId>,
-    /// The connected peers that have answered a digest, so that this node knows what they knew.
-    synced_peers: BTreeSet<NodeId>,
-    removed: BTreeSet<NodeId>,
+    timers: Timers,
+    peers: Peers,
+    ballots: Ballots,
     unfit: BTreeSet<NodeId>,
     /// The nodes that are down, stopping or unfit. May include this one.
     unavailable: BTreeSet<NodeId>,
     slots: SlotTable,
     outbox: Outbox,
-    reply_timer: ReplyTimer,
     ignored: IgnoredCounts,
-    /// The highest ballot counter seen or issued.
-    max_counter: u64,
-    /// The counters of the first and last ballot issued in this incarnation.
-    issued: Option<RangeInclusive<u64>>,
     replica_scan_requested: bool,
 }
 
@@ -57,20 +38,15 @@ impl RoleContext {
     pub(super) fn new(me: NodeId, slots: SlotTable, config: ConsensusConfig, seed: u64) -> Self {
         Self {
             me,
+            timers: Timers::new(config.min_backoff, seed),
             config,
-            now: MonoTime::default(),
-            rng: SplitMix64::new(seed),
-            peers: BTreeSet::new(),
-            synced_peers: BTreeSet::new(),
-            removed: BTreeSet::new(),
+            peers: Peers::new(me),
+            ballots: Ballots::new(me, slots.max_counter()),
             unfit: BTreeSet::new(),
             unavailable: BTreeSet::new(),
-            max_counter: slots.max_counter(),
             slots,
             outbox: Outbox::default(),
-            reply_timer: ReplyTimer::default(),
             ignored: IgnoredCounts::default(),
-            issued: None,
             replica_scan_requested: false,
         }
     }
@@ -84,7 +60,31 @@ impl RoleContext {
     }
 
     pub(super) const fn now(&self) -> MonoTime {
-        self.now
+        self.timers.now()
+    }
+
+    pub(super) const fn timers(&self) -> &Timers {
+        &self.timers
+    }
+
+    pub(super) const fn timers_mut(&mut self) -> &mut Timers {
+        &mut self.timers
+    }
+
+    pub(super) const fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
+    pub(super) const fn peers_mut(&mut self) -> &mut Peers {
+        &mut self.peers
+    }
+
+    pub(super) const fn ballots(&self) -> &Ballots {
+        &self.ballots
+    }
+
+    pub(super) const fn ballots_mut(&mut self) -> &mut Ballots {
+        &mut self.ballots
     }
 
     pub(super) const fn slots(&self) -> &SlotTable {
@@ -99,40 +99,13 @@ impl RoleContext {
         &mut self.outbox
     }
 
-    pub(super) fn begin_step(&mut self, now: MonoTime) {
-        self.now = self.now.max(now);
-    }
-
     /// Returns the effects of the step, in execution order.
     pub(super) fn end_step(&mut self) -> Vec<ConsensusEffect> {
-        let effects = self.outbox.take_effects(&self.slots, &self.peers);
-        for effect in &effects {
-            if let ConsensusEffect::Send { to, message } = effect {
-                self.reply_timer.on_sent(*to, message, self.now);
-            }
-        }
+        let effects = self
+            .outbox
+            .take_effects(&self.slots, self.peers.connected());
+        self.timers.time_requests(&effects);
         effects
-    }
-
-    /// Measures how long `from` has taken, if `message` is a reply.
-    pub(super) fn time_reply(&mut self, from: NodeId, message: &ConsensusMessage) {
-        self.reply_timer.on_received(from, message, self.now);
-    }
-
-    /// How long to wait for a peer: `minimum`, or longer if recent replies were slow.
-    pub(super) fn timeout(&self, minimum: Duration) -> Duration {
-        self.reply_timer.timeout(minimum, self.now)
-    }
-
-    /// A random duration below half of `wait`, which keeps nodes from retrying in lockstep.
-    pub(super) fn jitter(&mut self, wait: Duration) -> Duration {
-        let half_ms = u64::try_from(wait.as_millis() / 2).unwrap_or(u64::MAX);
-        Duration::from_millis(self.rng.next().checked_rem(half_ms).unwrap_or(0))
-    }
-
-    /// Jitter for retries. Callers draw it once for many slots, so that they retry as one batch.
-    pub(super) fn retry_jitter(&mut self) -> Duration {
-        self.jitter(self.config.min_backoff)
     }
 
     /// Requests a search for catch-ups and moves to start, before the step ends.
@@ -155,58 +128,6 @@ impl RoleContext {
 
     pub(super) const fn ignored(&self) -> &IgnoredCounts {
         &self.ignored
-    }
-
-    /// The connected peers. Never includes this node.
-    pub(super) const fn peers(&self) -> &BTreeSet<NodeId> {
-        &self.peers
-    }
-
-    pub(super) fn is_connected(&self, node: NodeId) -> bool {
-        self.peers.contains(&node)
-    }
-
-    /// Whether `node` is this one, or is connected.
-    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
-        node == self.me || self.is_connected(node)
-    }
-
-    /// How many of the copies that the slot should have are gone or out of reach. A slot that is
-    /// not replicated yet has lost none.
-    pub(super) fn lost_copies(&self, slot: Slot) -> usize {
-        let Some(chosen) = self.slots.chosen(slot) else {
-            return 0;
-        };
-        let replicas = chosen.replicas.as_slice();
-        // Forced recovery leaves one replica too, but that slot has lost copies. Its version tells.
-        let was_recovered_by_force = chosen.version >= FORCED_JUMP;
-        if replicas.len() == 1 && !was_recovered_by_force {
-            return 0;
-        }
-
-        let wanted = self.slots.targets(slot).as_slice().len();
-        let reachable = replicas.iter().filter(|&&node| self.is_reachable(node));
-        wanted.saturating_sub(reachable.count())
-    }
-
-    pub(super) fn add_peer(&mut self, peer: NodeId) {
-        self.peers.insert(peer);
-    }
-
-    pub(super) fn remove_peer(&mut self, peer: NodeId) {
-        self.peers.remove(&peer);
-        self.synced_peers.remove(&peer);
-        self.reply_timer.on_disconnected(peer);
-    }
-
-    pub(super) fn on_digest_answered(&mut self, peer: NodeId) {
-        if self.is_connected(peer) {
-            self.synced_peers.insert(peer);
-        }
-    }
-
-    pub(super) const fn synced_peers(&self) -> &BTreeSet<NodeId> {
-        &self.synced_peers
     }
 
     pub(super) fn is_unfit(&self, node: NodeId) -> bool {
@@ -246,85 +167,14 @@ impl RoleContext {
         Some(stand_in.copied().unwrap_or(target_owner))
     }
 
-    /// The nodes that an operator has removed from the cluster.
-    pub(super) const fn removed(&self) -> &BTreeSet<NodeId> {
-        &self.removed
-    }
-
-    /// Replaces the set of removed nodes, and returns whether it changed.
-    pub(super) fn set_removed(&mut self, nodes: BTreeSet<NodeId>) -> bool {
-        let changed = self.removed != nodes;
-        self.removed = nodes;
-        changed
-    }
-
-    /// Whether enough replicas are connected for a proposal to succeed, and have answered a digest.
-    ///
-    /// If the local data is incomplete, that takes a quorum without this node, or every replica
-    /// that has not been removed (T5). Proposing earlier would pause the slot clock, and so prolong
-    /// the keys' denials by the time spent waiting.
-    pub(super) fn can_reach_quorum(&self, slot: Slot) -> bool {
-        let state = self.slots.state(slot);
-        let Some(chosen) = &state.chosen else {
-            return false;
-        };
-        let replicas = chosen.replicas.as_slice();
-        let quorum = chosen.replicas.quorum();
-        let synced = replicas
-            .iter()
-            .filter(|node| self.synced_peers.contains(node))
-            .count();
-        let available = synced + usize::from(replicas.contains(&self.me));
-        // A proposal that is already accepted can be finished without data (T4).
-        if state.is_complete() || state.accepted.is_some() {
-            return available >= quorum;
-        }
-
-        // The local data does not count. Either the peers are a quorum by themselves, or T5 has to
-        // hear from every replica before it settles for less.
-        let is_missing = |&node: &NodeId| {
-            node != self.me && !self.is_connected(node) && !self.removed.contains(&node)
-        };
-        synced >= quorum || (available >= quorum && !replicas.iter().any(is_missing))
-    }
-
-    /// Issues a ballot above all ballots seen. The caller must sync its own promise before sending
-    /// the ballot, so that it is not issued again after a restart.
-    pub(super) fn next_ballot(&mut self) -> Epoch {
-        self.max_counter = self.max_counter.saturating_add(1);
-        let first = self
-            .issued
-            .as_ref()
-            .map_or(self.max_counter, |issued| *issued.start());
-        self.issued = Some(first..=self.max_counter);
-        Epoch {
-            counter: self.max_counter,
-            node: self.me,
-        }
-    }
-
-    /// Skips `count` counters, so that the next ballot exceeds those of an unreachable node.
-    pub(super) fn skip_ballots(&mut self, count: u64) {
-        self.max_counter = self.max_counter.saturating_add(count);
-    }
-
-    /// Whether this incarnation may have issued `ballot`. Tells late replies from unsolicited ones.
-    pub(super) fn may_have_issued(&self, ballot: Epoch) -> bool {
-        self.issued
-            .as_ref()
-            .is_some_and(|issued| issued.contains(&ballot.counter))
-    }
-
-    /// Raises the ballot counter to that of `ballot`. Returns `false` if the counter is
-    /// implausible.
+    /// Raises the ballot counter to that of `ballot`. Returns `false`, and counts the ballot as
+    /// ignored, if its counter is implausible.
     pub(super) fn observe_ballot(&mut self, ballot: Epoch) -> bool {
-        let limit = self.max_counter.saturating_add(MAX_COUNTER_JUMP);
-        if ballot.counter > limit.max(MAX_PLAUSIBLE_COUNTER) {
+        let is_plausible = self.ballots.observe(ballot);
+        if !is_plausible {
             self.ignore(IgnoreReason::ImplausibleCounter);
-            return false;
         }
-        self.max_counter = self.max_counter.max(ballot.counter);
-        true
+        is_plausible
     }
 
     /// Checks that the ballot of a request belongs to its sender and is plausible, and observes it.

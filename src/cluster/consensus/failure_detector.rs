@@ -142,7 +142,7 @@ impl FailureDetector {
         self.uptime += now.since(last_tick).min(timeout / 2) / self.multiplier.max(1);
 
         self.nodes.retain(|&node, status| {
-            cx.is_connected(node)
+            cx.peers().is_connected(node)
                 || owners.contains(&node)
                 || now.since(status.last_heard) <= timeout
         });
@@ -255,7 +255,7 @@ fn voters(cx: &RoleContext, owner: NodeId) -> BTreeSet<NodeId> {
     for (_, config) in monitored_slots(cx).filter(|(_, config)| config.owner == owner) {
         voters.extend(config.replicas.as_slice());
     }
-    voters.retain(|&node| node != owner && cx.is_connected(node));
+    voters.retain(|&node| node != owner && cx.peers().is_connected(node));
     voters
 }
 

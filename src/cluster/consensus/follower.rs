@@ -241,7 +241,9 @@ impl FollowerRole {
         let behind = &(table.should_follow() - &self.following) - table.contested();
         let owners: Vec<NodeId> = table
             .by_owner()
-            .filter(|&(owner, owned)| cx.is_connected(owner) && !(owned & &behind).is_empty())
+            .filter(|&(owner, owned)| {
+                cx.peers().is_connected(owner) && !(owned & &behind).is_empty()
+            })
             .map(|(owner, _)| owner)
             .collect();
         for owner in owners {
@@ -320,7 +322,8 @@ impl FollowerRole {
             };
             let is_busy = is_proposing(slot) || self.is_installing(slot) || self.is_adopting(slot);
             // The owner needs no report about its own ballot.
-            let is_stale = state.promised.node != chosen.owner && cx.is_connected(chosen.owner);
+            let is_stale =
+                state.promised.node != chosen.owner && cx.peers().is_connected(chosen.owner);
             if is_stale && !is_busy && self.is_stale_report_due(cx, slot) {
                 let rejections = stale.entry((chosen.owner, chosen.epoch)).or_default();
                 rejections.push(cx.slots().rejection(slot));
@@ -340,7 +343,8 @@ impl FollowerRole {
 
     /// Returns `true` once per `preempted_timeout`, starting one timeout after the first call.
     fn is_stale_report_due(&mut self, cx: &RoleContext, slot: Slot) -> bool {
-        let next = cx.now().plus(cx.timeout(cx.config().preempted_timeout));
+        let timeout = cx.timers().timeout(cx.config().preempted_timeout);
+        let next = cx.now().plus(timeout);
         let report_at = self.timers[slot].report_stale_at.get_or_insert(next);
         let is_due = *report_at <= cx.now();
         if is_due {
@@ -496,7 +500,7 @@ impl FollowerRole {
         let timers = &mut self.timers[slot];
         timers.consecutive_failures = timers.consecutive_failures.saturating_add(1);
         let backoff = cx.config().backoff(timers.consecutive_failures);
-        timers.backoff_until = cx.now().plus(backoff + cx.jitter(backoff));
+        timers.backoff_until = cx.now().plus(backoff + cx.timers_mut().jitter(backoff));
         cx.outbox().wake_at(timers.backoff_until);
     }
 
@@ -514,7 +518,9 @@ impl FollowerRole {
             cx.slots_mut().mark_changed(slot);
 
             let state = cx.slots().state(slot);
-            if is_current_epoch(state, epoch) && state.is_complete() && cx.is_connected(epoch.node)
+            if is_current_epoch(state, epoch)
+                && state.is_complete()
+                && cx.peers().is_connected(epoch.node)
             {
                 self.timers[slot] = CatchUpTimers::default();
                 self.start_following(cx, slot, epoch);
@@ -642,14 +648,15 @@ impl FollowerRole {
 fn next_to_move(cx: &RoleContext, owner: NodeId, count: usize) -> SlotSet {
     let table = cx.slots();
     let as_learner = &(table.should_follow() - table.voting()) & table.owned_by(owner);
-    let with_quorum = || as_learner.iter().filter(|&slot| cx.can_reach_quorum(slot));
+    let has_quorum = |&slot: &Slot| cx.peers().can_reach_quorum(table.state(slot));
+    let with_quorum = || as_learner.iter().filter(has_quorum);
     let can_reach_targets = |&slot: &Slot| {
         let targets = table.targets(slot);
         let mut awaited = targets.as_slice().iter().filter(|&&it| cx.is_healthy(it));
-        awaited.all(|&node| cx.is_reachable(node))
+        awaited.all(|&node| cx.peers().is_reachable(node))
     };
 
-    let repairs = with_quorum().filter(|&slot| cx.lost_copies(slot) > 0);
+    let repairs = with_quorum().filter(|&slot| cx.peers().lost_copies(table, slot) > 0);
     let moves = with_quorum().filter(can_reach_targets);
     repairs.take(count).chain(moves.take(count)).collect()
 }

@@ -18,7 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ratelimit_core::types::{NodeId, Replicas, Slot, SlotConfig, SlotSet};
 
-use super::context::{FORCED_JUMP, RoleContext};
+use super::ballots::FORCED_JUMP;
+use super::context::RoleContext;
 use super::event::TaskId;
 use super::ignored::IgnoreReason;
 use super::owner::OwnerRole;
@@ -50,12 +51,14 @@ impl ForceRecovery {
             let Some(config) = cx.slots().chosen(slot).copied() else {
                 continue;
             };
-            if !has_lost_quorum(&config.replicas, cx.removed()) {
+            if !has_lost_quorum(&config.replicas, cx.peers().removed()) {
                 continue;
             }
 
             // Another survivor might have newer data.
-            let is_gone = |node: NodeId| cx.removed().contains(&node) && !cx.is_connected(node);
+            let peers = cx.peers();
+            let is_gone =
+                |node: NodeId| peers.removed().contains(&node) && !peers.is_connected(node);
             let mut replicas = config.replicas.as_slice().iter();
             if replicas.all(|&node| node == me || is_gone(node)) {
                 lost_slots.push((slot, config.version));
@@ -69,9 +72,9 @@ impl ForceRecovery {
 
         // The jump depends on this node's rank by id. If two nodes recover at once, one is then far
         // ahead in both version and epoch, and the other steps down when it learns that.
-        let rank = cx.peers().range(..me).count() as u64;
-        cx.skip_ballots((rank + 1) * FORCED_JUMP);
-        let ballot = cx.next_ballot();
+        let rank = cx.peers().connected().range(..me).count() as u64;
+        cx.ballots_mut().skip((rank + 1) * FORCED_JUMP);
+        let ballot = cx.ballots_mut().issue();
 
         for (slot, version) in lost_slots {
             proposer.abort(slot);

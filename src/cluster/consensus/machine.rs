@@ -114,7 +114,7 @@ impl Consensus {
 
     /// Handles one event and returns the effects to execute, in order.
     pub(crate) fn step(&mut self, now: MonoTime, event: ConsensusEvent) -> Vec<ConsensusEffect> {
-        self.cx.begin_step(now);
+        self.cx.timers_mut().advance_to(now);
         if !preserves_quiescence(&event) {
             self.quiescence = None;
         }
@@ -250,12 +250,12 @@ impl Consensus {
 
     /// Whether a connected peer has told this node which configurations are chosen.
     pub(crate) fn is_synced_with_a_peer(&self) -> bool {
-        !self.cx.synced_peers().is_empty()
+        !self.cx.peers().synced().is_empty()
     }
 
     /// Whether `peer` is connected, and has told this node which configurations are chosen.
     pub(crate) fn is_synced_with(&self, peer: NodeId) -> bool {
-        self.cx.synced_peers().contains(&peer)
+        self.cx.peers().synced().contains(&peer)
     }
 
     /// How much invalid input was ignored so far.
@@ -298,7 +298,7 @@ impl Consensus {
                 if from == cx.me() {
                     cx.ignore(IgnoreReason::FromSelf);
                 } else {
-                    cx.time_reply(from, &message);
+                    cx.timers_mut().time_reply(from, &message);
                     self.failure_detector.on_message(cx, from);
                     self.on_message(from, &message);
                 }
@@ -314,7 +314,7 @@ impl Consensus {
                 self.pacer.set_cluster_empty(cx.config(), is_empty);
             }
             ConsensusEvent::NodesRemoved { nodes } => {
-                if cx.set_removed(nodes) {
+                if cx.peers_mut().set_removed(nodes) {
                     self.proposer.on_nodes_removed(cx);
                 }
             }
@@ -380,7 +380,7 @@ impl Consensus {
             self.cx.slots().owned().iter().partition(|&slot| {
                 self.owner.serving(slot).is_none()
                     && !self.proposer.is_busy(slot)
-                    && self.cx.can_reach_quorum(slot)
+                    && self.can_reach_quorum(slot)
             });
         self.start_reelection(&ready);
         for slot in deferred {
@@ -429,7 +429,7 @@ impl Consensus {
         // A new connection ends the previous one (R6).
         self.on_disconnected(peer);
         let cx = &mut self.cx;
-        cx.add_peer(peer);
+        cx.peers_mut().on_connected(peer);
         cx.request_replica_scan();
         self.failure_detector.on_heartbeat(cx, peer, true);
         self.proposer.on_connected(cx);
@@ -437,7 +437,8 @@ impl Consensus {
     }
 
     fn on_disconnected(&mut self, peer: NodeId) {
-        self.cx.remove_peer(peer);
+        self.cx.peers_mut().on_disconnected(peer);
+        self.cx.timers_mut().on_disconnected(peer);
         self.acceptor.on_disconnected(peer);
         self.proposer.on_disconnected(&mut self.cx, peer);
         self.follower.on_disconnected(peer);
@@ -482,7 +483,7 @@ impl Consensus {
             }
             ConsensusMessage::Accepted { .. } => self.proposer.on_acceptor_reply(cx, from, message),
             ConsensusMessage::Digest { groups } => self.anti_entropy.on_digest(cx, from, groups),
-            ConsensusMessage::DigestAnswered => cx.on_digest_answered(from),
+            ConsensusMessage::DigestAnswered => cx.peers_mut().on_digest_answered(from),
             ConsensusMessage::Chosen { records } => {
                 if validate_length(cx, records) {
                     for record in records {
@@ -548,7 +549,8 @@ impl Consensus {
         // Replies also arrive after the proposal has ended, even in a later epoch.
         let is_late_reply = |slot: Slot| {
             self.owner.serving(slot) == Some(ballot)
-                || (cx.may_have_issued(ballot) && cx.slots().state(slot).promised >= ballot)
+                || (cx.ballots().may_have_issued(ballot)
+                    && cx.slots().state(slot).promised >= ballot)
         };
         if !unmatched.iter().all(is_late_reply) {
             cx.ignore(IgnoreReason::Unsolicited);
@@ -600,7 +602,7 @@ impl Consensus {
             }
         }
 
-        let jitter = self.cx.retry_jitter();
+        let jitter = self.cx.timers_mut().retry_jitter();
         for &(slot, outcome) in outcomes {
             self.cx.slots_mut().mark_changed(slot);
             match outcome {
@@ -621,7 +623,7 @@ impl Consensus {
             return;
         }
         self.quiescence = None;
-        let jitter = self.cx.retry_jitter();
+        let jitter = self.cx.timers_mut().retry_jitter();
         for slot in changed.iter() {
             self.contradictions
                 .reconcile(slot, self.cx.slots().state(slot));
@@ -734,11 +736,16 @@ impl Consensus {
         self.rebalancer.are_targets_stable(self.cx.now()) && self.is_settled()
     }
 
+    fn can_reach_quorum(&self, slot: Slot) -> bool {
+        let state = self.cx.slots().state(slot);
+        self.cx.peers().can_reach_quorum(state)
+    }
+
     /// Whether the slot is not backing off, not busy, and has a reachable quorum.
     fn can_propose(&self, slot: Slot) -> bool {
         self.owner.may_propose(self.cx.now(), slot)
             && !self.is_busy(slot)
-            && self.cx.can_reach_quorum(slot)
+            && self.can_reach_quorum(slot)
     }
 
     fn start_round(
@@ -782,7 +789,7 @@ impl Consensus {
                 || running().any(|from| from == owner)
                 // The owner's promise would queue behind its long reply to the first digest, and
                 // the slots would stay frozen meanwhile.
-                || !self.cx.synced_peers().contains(&owner)
+                || !self.cx.peers().synced().contains(&owner)
                 || self.failure_detector.is_unresponsive(owner);
             if must_wait {
                 continue;

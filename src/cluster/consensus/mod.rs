@@ -37,11 +37,15 @@
 //! | [`follower`] | how a replica gets the owner's data: catch-up and epoch adoption |
 //! | [`failure_detector`] | pre-vote and failover |
 //! | [`rebalancer`], [`replica_set`] | which hand-offs and replica set changes to start |
-//! | [`pacer`], [`reply_timer`] | how fast to make those moves, and how long to wait for replies |
+//! | [`pacer`] | how fast to make those moves |
 //! | [`anti_entropy`] | spreads chosen configurations to all nodes |
 //! | [`contradictions`] | where peers know other configurations, for `ratelimitctl status` |
 //! | [`force_recovery`] | unsafe recovery after a quorum is lost for good |
-//! | [`context`], [`slot_table`], [`outbox`] | state that the roles share |
+//! | [`context`] | passes the parts below to the roles |
+//! | [`slot_table`], [`outbox`] | every slot's state and target; the effects of the current step |
+//! | [`peers`] | which nodes are connected, and whether they are a quorum |
+//! | [`ballots`] | the ballot counter |
+//! | [`timers`], [`reply_timer`] | the time, how long to wait for replies, and jitter |
 //!
 //! # Rules
 //!
@@ -146,6 +150,7 @@
 
 mod acceptor;
 mod anti_entropy;
+mod ballots;
 mod config;
 mod context;
 mod contradictions;
@@ -159,6 +164,7 @@ mod message;
 mod outbox;
 mod owner;
 mod pacer;
+mod peers;
 mod proposal;
 mod proposer;
 mod rebalancer;
@@ -166,6 +172,7 @@ mod replica_set;
 mod reply_timer;
 mod slot_table;
 mod state;
+mod timers;
 
 #[cfg(test)]
 mod tests;

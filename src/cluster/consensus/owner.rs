@@ -48,7 +48,7 @@ impl OwnerRole {
         let previous = self.last_served[slot];
         let attempt = format_args!("slot {slot} would be served at {epoch} with {state:?}");
         assert!(
-            epoch.node == cx.me() && cx.may_have_issued(epoch),
+            epoch.node == cx.me() && cx.ballots().may_have_issued(epoch),
             "O5: only a ballot of this incarnation is served, but {attempt}"
         );
         assert!(
@@ -139,7 +139,7 @@ impl OwnerRole {
         // Another proposer may be about to finish, so give it more time.
         let preempted = state.promised > chosen.epoch && state.promised.node != cx.me();
         let delay = if preempted {
-            cx.timeout(cx.config().preempted_timeout)
+            cx.timers().timeout(cx.config().preempted_timeout)
         } else {
             cx.config().reelection_delay
         };
@@ -156,7 +156,8 @@ impl OwnerRole {
         peer: NodeId,
         promises: &[(Slot, Epoch)],
     ) {
-        let delay = cx.timeout(cx.config().preempted_timeout) + cx.retry_jitter();
+        let delay =
+            cx.timers().timeout(cx.config().preempted_timeout) + cx.timers_mut().retry_jitter();
         for &(slot, promised) in promises {
             let table = cx.slots();
             let should_replicate = table.targets(slot).contains(peer)
@@ -216,7 +217,9 @@ impl OwnerRole {
             };
             if at > now {
                 self.set_reelection_timer(slot, at);
-            } else if cx.can_reach_quorum(slot) && !self.yields_to_successor(cx, slot) {
+            } else if cx.peers().can_reach_quorum(cx.slots().state(slot))
+                && !self.yields_to_successor(cx, slot)
+            {
                 due.push(slot);
             } else {
                 self.set_reelection_timer(slot, now.plus(cx.config().min_backoff));
@@ -240,6 +243,6 @@ impl OwnerRole {
             .is_some_and(|it| it.replicas.contains(successor));
         // If the slot is frozen for any other reason, the successor may be waiting to catch up.
         let can_take_over = self.serving[slot].is_some() || state.promised.node == successor;
-        cx.is_unfit(cx.me()) && cx.is_connected(successor) && is_replica && can_take_over
+        cx.is_unfit(cx.me()) && cx.peers().is_connected(successor) && is_replica && can_take_over
     }
 }

@@ -155,7 +155,7 @@ impl MovePacer {
         let mut pause = (2 * duration).min(config.max_backoff);
         if round.has_failed {
             let backoff = config.backoff(self.consecutive_failures);
-            pause = pause.max(backoff + cx.retry_jitter());
+            pause = pause.max(backoff + cx.timers_mut().retry_jitter());
         }
         self.paused_until = self.paused_until.max(cx.now().plus(pause));
         cx.outbox().wake_at(self.paused_until);
@@ -218,7 +218,7 @@ impl MovePacer {
 
     fn urgency(&self, cx: &RoleContext, planned: &Move) -> Urgency {
         let is_hand_off = planned.from.owner != cx.me();
-        let lost_copies = cx.lost_copies(planned.slot);
+        let lost_copies = cx.peers().lost_copies(cx.slots(), planned.slot);
         let is_contested = cx.slots().contested().contains(planned.slot);
 
         if is_contested && cx.is_unfit(planned.from.owner) {
@@ -253,7 +253,7 @@ impl Move {
     /// Whether the move drops a replica that leaves the cluster as it stops. Such a node waits for
     /// the move only until its drain timeout.
     fn releases_stopping_replica(&self, cx: &RoleContext) -> bool {
-        let is_stopping = |&node: &NodeId| cx.is_reachable(node) && !cx.is_unfit(node);
+        let is_stopping = |&node: &NodeId| cx.peers().is_reachable(node) && !cx.is_unfit(node);
         let mut stopping = cx.unavailable().iter().copied().filter(is_stopping);
         stopping.any(|node| cx.slots().is_excluded(node) && self.drops(node))
     }
@@ -294,7 +294,7 @@ fn owners_with_frozen_slots(cx: &RoleContext) -> BTreeSet<NodeId> {
     for slot in (&held & table.contested()).iter() {
         if let Some(chosen) = table.chosen(slot)
             && !owners.contains(&chosen.owner)
-            && cx.can_reach_quorum(slot)
+            && cx.peers().can_reach_quorum(table.state(slot))
         {
             owners.insert(chosen.owner);
         }

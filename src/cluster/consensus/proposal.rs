@@ -349,18 +349,18 @@ impl SlotProposal {
         let timeout = if cx.is_unfit(owner) {
             cx.config().unfit_owner_timeout
         } else {
-            cx.timeout(cx.config().owner_first_timeout)
+            cx.timers().timeout(cx.config().owner_first_timeout)
         };
         let owner_is_late =
             self.prepared.contains(&owner) && cx.now().since(self.waiting_since) >= timeout;
         let is_owner_pending =
-            cx.is_connected(owner) && !owner_is_late && !self.is_prepare_resolved(owner);
+            cx.peers().is_connected(owner) && !owner_is_late && !self.is_prepare_resolved(owner);
         let owner_only =
             self.reason == ProposalReason::HandOff && !timeout.is_zero() && is_owner_pending;
 
         let mut restart_timer = self.prepared.is_empty();
         for &node in self.base.replicas.as_slice() {
-            let is_eligible = cx.is_connected(node) && (!owner_only || node == owner);
+            let is_eligible = cx.peers().is_connected(node) && (!owner_only || node == owner);
             if is_eligible && !self.prepared.contains(&node) {
                 self.prepared.push(node);
                 cx.outbox().send_prepare(node, self.ballot, self.slot);
@@ -429,7 +429,7 @@ impl SlotProposal {
     }
 
     fn prepare_result(&self, cx: &RoleContext) -> PrepareResult {
-        evaluate_promises(&self.base, &self.promises, cx.me(), cx.removed())
+        evaluate_promises(&self.base, &self.promises, cx.me(), cx.peers().removed())
     }
 
     /// Leaves phase 1 if the promises allow it: finishes an earlier proposal (T4), or gets the
@@ -653,7 +653,7 @@ impl SlotProposal {
             let may_match = self
                 .promise_from(node)
                 .is_none_or(|promise| promise.is_complete() && promise.position() == position);
-            if cx.is_connected(node) && may_match && !self.adopt_requested.contains(&node) {
+            if cx.peers().is_connected(node) && may_match && !self.adopt_requested.contains(&node) {
                 self.adopt_requested.push(node);
                 cx.outbox().send_adopt_epoch(node, self.ballot, expected);
             }
@@ -719,7 +719,7 @@ impl SlotProposal {
             let has_accepted = self
                 .tally()
                 .is_some_and(|tally| tally.accepted_by.contains(&node));
-            if !has_accepted && cx.is_reachable(node) {
+            if !has_accepted && cx.peers().is_reachable(node) {
                 self.accepts_in_flight.push((node, proposed.version));
                 cx.outbox().send_accept(node, self.ballot, &proposal);
             }
@@ -863,14 +863,14 @@ impl SlotProposal {
             ProposalPhase::Preparing => self.base.replicas.has_quorum(|node| {
                 node == cx.me()
                     || self.has_promised(node)
-                    || (cx.is_connected(node) && !self.interrupted.contains(&node))
+                    || (cx.peers().is_connected(node) && !self.interrupted.contains(&node))
             }),
-            ProposalPhase::Fetching { from, .. } => cx.is_connected(*from),
+            ProposalPhase::Fetching { from, .. } => cx.peers().is_connected(*from),
             ProposalPhase::Installing { .. } => true,
             ProposalPhase::Adopting { adopted, rejected } => {
                 self.new_replicas().has_quorum(|node| {
                     adopted.contains(&node)
-                        || (cx.is_connected(node)
+                        || (cx.peers().is_connected(node)
                             && self.adopt_requested.contains(&node)
                             && !rejected.contains(&node))
                 })
@@ -893,8 +893,9 @@ impl SlotProposal {
 
     /// Whether no promise is outstanding and an interrupted acceptor has reconnected.
     fn needs_new_ballot(&self, cx: &RoleContext) -> bool {
+        let is_connected = |&node: &NodeId| cx.peers().is_connected(node);
         self.phase == ProposalPhase::Preparing
-            && self.interrupted.iter().any(|&node| cx.is_connected(node))
+            && self.interrupted.iter().any(is_connected)
             && self
                 .prepared
                 .iter()

@@ -86,7 +86,7 @@ impl Proposer {
             return;
         }
 
-        let ballot = cx.next_ballot();
+        let ballot = cx.ballots_mut().issue();
         let now = cx.now();
         let mut proposals = BTreeMap::new();
         for (slot, base, new_replicas) in ready {
@@ -202,7 +202,7 @@ impl Proposer {
         }
         let round = self.rounds.iter_mut().find(|round| round.ballot == ballot);
         // Late replies are normal: a round ends after two replies out of three.
-        if round.is_none() && from != cx.me() && !cx.may_have_issued(ballot) {
+        if round.is_none() && from != cx.me() && !cx.ballots().may_have_issued(ballot) {
             cx.ignore(IgnoreReason::Unsolicited);
         }
         round
@@ -291,7 +291,8 @@ impl Proposer {
     pub(super) fn on_tick(&mut self, cx: &mut RoleContext) {
         for round in self.running_rounds() {
             round.send_due_hand_off_prepares(cx);
-            let timeout = cx.timeout(cx.config().reply_timeout) + round.transmission_allowance;
+            let timeout =
+                cx.timers().timeout(cx.config().reply_timeout) + round.transmission_allowance;
             round.fail_where(|_, proposal| proposal.is_stalled(cx, timeout));
             round.advance(cx);
         }

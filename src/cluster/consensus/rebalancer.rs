@@ -41,7 +41,9 @@ impl Rebalancer {
         cx.slots()
             .by_owner()
             .map(|(owner, _)| owner)
-            .filter(|&owner| cx.is_connected(owner) && !self.wanted_from(cx, owner).is_empty())
+            .filter(|&owner| {
+                cx.peers().is_connected(owner) && !self.wanted_from(cx, owner).is_empty()
+            })
             .collect()
     }
 

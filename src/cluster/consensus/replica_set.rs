@@ -38,7 +38,7 @@ impl ReplicaSetPlanner {
     }
 
     fn has_data(&self, cx: &RoleContext, node: NodeId, slot: Slot) -> bool {
-        node == cx.me() || (cx.is_connected(node) && self.is_in_sync(node, slot))
+        node == cx.me() || (cx.peers().is_connected(node) && self.is_in_sync(node, slot))
     }
 
     pub(super) fn on_in_sync(
@@ -48,7 +48,7 @@ impl ReplicaSetPlanner {
         peer: NodeId,
         slots: &SlotSet,
     ) {
-        if !cx.is_connected(peer) {
+        if !cx.peers().is_connected(peer) {
             return;
         }
         let served = slots
@@ -117,7 +117,8 @@ impl ReplicaSetPlanner {
             chosen.replicas.contains(node) || cx.is_healthy(node) || self.has_data(cx, node, slot)
         });
         let mut present = chosen.replicas.as_slice().to_vec();
-        present.sort_by_key(|&node| (!self.has_data(cx, node, slot), !cx.is_reachable(node)));
+        let peers = cx.peers();
+        present.sort_by_key(|&node| (!self.has_data(cx, node, slot), !peers.is_reachable(node)));
 
         let ranked = Replicas::from_nodes(&[wanted, present].concat());
         let next = Replicas::from_nodes(ranked.as_slice().get(..target_count)?);

@@ -57,7 +57,7 @@ fn an_epoch_cannot_be_resumed_after_a_restart() {
 #[should_panic(expected = "T8: only the chosen configuration is served")]
 fn a_ballot_cannot_be_served_before_it_is_chosen() {
     let mut cx = restarted();
-    let ballot = cx.next_ballot();
+    let ballot = cx.ballots_mut().issue();
     cx.promise(slot(0), ballot);
     OwnerRole::default().start_serving(&mut cx, slot(0), ballot);
 }
