@@ -1,7 +1,5 @@
 //! The state that all consensus roles share. Codes such as R3 name the rules in [`super`].
 
-use std::collections::BTreeSet;
-
 use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotConfig};
 
 use super::ballots::Ballots;
@@ -10,6 +8,7 @@ use super::event::{ConsensusEffect, TaskId};
 use super::ignored::{IgnoreReason, IgnoredCounts};
 use super::outbox::Outbox;
 use super::peers::Peers;
+use super::ranking::Ranking;
 use super::slot_table::SlotTable;
 use super::state::is_well_formed;
 use super::timers::Timers;
@@ -25,9 +24,7 @@ pub(super) struct RoleContext {
     timers: Timers,
     peers: Peers,
     ballots: Ballots,
-    unfit: BTreeSet<NodeId>,
-    /// The nodes that are down, stopping or unfit. May include this one.
-    unavailable: BTreeSet<NodeId>,
+    ranking: Ranking,
     slots: SlotTable,
     outbox: Outbox,
     ignored: IgnoredCounts,
@@ -42,8 +39,7 @@ impl RoleContext {
             config,
             peers: Peers::new(me),
             ballots: Ballots::new(me, slots.max_counter()),
-            unfit: BTreeSet::new(),
-            unavailable: BTreeSet::new(),
+            ranking: Ranking::default(),
             slots,
             outbox: Outbox::default(),
             ignored: IgnoredCounts::default(),
@@ -87,6 +83,16 @@ impl RoleContext {
         &mut self.ballots
     }
 
+    pub(super) const fn ranking(&self) -> &Ranking {
+        &self.ranking
+    }
+
+    /// Replaces the ranking, and tells the slot table which nodes may hold no replicas.
+    pub(super) fn set_ranking(&mut self, ranking: Ranking) {
+        self.slots.set_excluded(ranking.excluded().clone());
+        self.ranking = ranking;
+    }
+
     pub(super) const fn slots(&self) -> &SlotTable {
         &self.slots
     }
@@ -101,9 +107,8 @@ impl RoleContext {
 
     /// Returns the effects of the step, in execution order.
     pub(super) fn end_step(&mut self) -> Vec<ConsensusEffect> {
-        let effects = self
-            .outbox
-            .take_effects(&self.slots, self.peers.connected());
+        let connected = self.peers.connected();
+        let effects = self.outbox.take_effects(&self.slots, connected);
         self.timers.time_requests(&effects);
         effects
     }
@@ -128,43 +133,6 @@ impl RoleContext {
 
     pub(super) const fn ignored(&self) -> &IgnoredCounts {
         &self.ignored
-    }
-
-    pub(super) fn is_unfit(&self, node: NodeId) -> bool {
-        self.unfit.contains(&node)
-    }
-
-    pub(super) fn set_unfit(&mut self, nodes: BTreeSet<NodeId>) {
-        self.unfit = nodes;
-    }
-
-    pub(super) const fn unavailable(&self) -> &BTreeSet<NodeId> {
-        &self.unavailable
-    }
-
-    pub(super) fn set_unavailable(&mut self, nodes: BTreeSet<NodeId>) {
-        self.unavailable = nodes;
-    }
-
-    /// Whether `node` is neither unavailable nor draining.
-    pub(super) fn is_healthy(&self, node: NodeId) -> bool {
-        !self.unavailable.contains(&node) && !self.slots.is_excluded(node)
-    }
-
-    /// The node that should take the slot over next.
-    ///
-    /// That is its target owner. But an unavailable owner does not wait until that node has become
-    /// a replica: if a healthy one of the present replicas can take over, it does.
-    pub(super) fn next_owner(&self, slot: Slot) -> Option<NodeId> {
-        let targets = self.slots.targets(slot);
-        let target_owner = *targets.as_slice().first()?;
-        let chosen = self.slots.chosen(slot)?;
-        if targets.quorum() == 1 || !self.unavailable.contains(&chosen.owner) {
-            return Some(target_owner);
-        }
-        let mut candidates = targets.as_slice().iter().chain(chosen.replicas.as_slice());
-        let stand_in = candidates.find(|&&it| chosen.replicas.contains(it) && self.is_healthy(it));
-        Some(stand_in.copied().unwrap_or(target_owner))
     }
 
     /// Raises the ballot counter to that of `ballot`. Returns `false`, and counts the ballot as

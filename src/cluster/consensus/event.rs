@@ -13,6 +13,7 @@ use ratelimit_core::types::{
 use ratelimit_engine::slots::SlotSource;
 
 use super::message::ConsensusMessage;
+use super::ranking::Ranking;
 use super::state::AcceptorState;
 
 /// Matches an effect with the event that reports its completion. Unique within an incarnation.
@@ -36,13 +37,12 @@ pub(crate) enum ConsensusEvent {
         from: NodeId,
         message: ConsensusMessage,
     },
-    /// The desired placement of slots, or the set of unavailable nodes, has changed.
+    /// The desired placement of slots, or the health of a node, has changed.
     TargetsChanged {
         /// The desired replicas of every slot, indexed by slot. The first is the desired owner.
         targets: Vec<Replicas>,
-        /// The nodes that should give up their slots without delay: those that are down, stopping or
-        /// unfit.
-        unavailable: BTreeSet<NodeId>,
+        /// The ranking from which the targets were computed.
+        ranking: Ranking,
     },
     /// The local disk has become slow, or has been healthy again for a while.
     DiskHealthChanged { is_slow: bool },
@@ -50,11 +50,6 @@ pub(crate) enum ConsensusEvent {
     EmptinessChanged { is_empty: bool },
     /// The full set of nodes that an operator has removed. Proposers do not wait for them.
     NodesRemoved { nodes: BTreeSet<NodeId> },
-    /// The full set of nodes that may hold no replicas. No replica begins to move to one of them,
-    /// whatever the targets say, since those can be out of date.
-    NodesExcluded { nodes: BTreeSet<NodeId> },
-    /// The full set of nodes that are unfit. Hand-offs and failovers avoid waiting for them.
-    NodesUnfit { nodes: BTreeSet<NodeId> },
     /// [`ConsensusEffect::Persist`] is synced.
     Persisted { task: TaskId },
     /// [`ConsensusEffect::Freeze`] is done: granting has stopped and all grants are synced.

@@ -162,7 +162,7 @@ impl FailureDetector {
             return Vec::new();
         };
         let slots = || monitored_slots(cx).filter(move |(_, config)| config.owner == owner);
-        let rank_delay = if cx.is_unfit(cx.me()) {
+        let rank_delay = if cx.ranking().is_unfit(cx.me()) {
             cx.config().unfit_rank_delay
         } else {
             cx.config().rank_delay
@@ -228,7 +228,7 @@ impl PreVote {
         }
 
         let mut ranked = replicas.to_vec();
-        ranked.sort_by_key(|&node| cx.is_unfit(node));
+        ranked.sort_by_key(|&node| cx.ranking().is_unfit(node));
 
         // Suppose that the replicas are [owner, A, B], and this node is B. If A agrees, B waits one
         // turn from A's vote, so that the two do not preempt each other.

@@ -652,7 +652,8 @@ fn next_to_move(cx: &RoleContext, owner: NodeId, count: usize) -> SlotSet {
     let with_quorum = || as_learner.iter().filter(has_quorum);
     let can_reach_targets = |&slot: &Slot| {
         let targets = table.targets(slot);
-        let mut awaited = targets.as_slice().iter().filter(|&&it| cx.is_healthy(it));
+        let is_awaited = |&&node: &&NodeId| cx.ranking().is_healthy(node);
+        let mut awaited = targets.as_slice().iter().filter(is_awaited);
         awaited.all(|&node| cx.peers().is_reachable(node))
     };
 

@@ -23,6 +23,7 @@ use super::owner::OwnerRole;
 use super::pacer::{Move, MovePacer};
 use super::proposal::{NewReplicas, ProposalOutcome, ProposalReason};
 use super::proposer::Proposer;
+use super::ranking::Ranking;
 use super::rebalancer::Rebalancer;
 use super::replica_set::ReplicaSetPlanner;
 use super::slot_table::SlotTable;
@@ -303,11 +304,8 @@ impl Consensus {
                     self.on_message(from, &message);
                 }
             }
-            ConsensusEvent::TargetsChanged {
-                targets,
-                unavailable,
-            } => {
-                self.on_targets_changed(targets, unavailable);
+            ConsensusEvent::TargetsChanged { targets, ranking } => {
+                self.on_targets_changed(targets, ranking);
             }
             ConsensusEvent::DiskHealthChanged { is_slow } => self.pacer.set_disk_slow(cx, is_slow),
             ConsensusEvent::EmptinessChanged { is_empty } => {
@@ -318,8 +316,6 @@ impl Consensus {
                     self.proposer.on_nodes_removed(cx);
                 }
             }
-            ConsensusEvent::NodesExcluded { nodes } => cx.slots_mut().set_excluded(nodes),
-            ConsensusEvent::NodesUnfit { nodes } => cx.set_unfit(nodes),
             ConsensusEvent::Persisted { task } => {
                 self.acceptor.on_persisted(task);
                 self.follower.on_persisted(cx, task);
@@ -448,14 +444,14 @@ impl Consensus {
         self.contradictions.on_disconnected(peer);
     }
 
-    fn on_targets_changed(&mut self, targets: Vec<Replicas>, unavailable: BTreeSet<NodeId>) {
+    fn on_targets_changed(&mut self, targets: Vec<Replicas>, ranking: Ranking) {
         let cx = &mut self.cx;
         if targets.len() != Slot::count() {
             cx.ignore(IgnoreReason::WrongSize);
             return;
         }
+        cx.set_ranking(ranking);
         self.rebalancer.on_targets_changed(cx, targets);
-        cx.set_unavailable(unavailable);
         cx.request_replica_scan();
         self.release_learner_data();
     }

@@ -44,6 +44,7 @@
 //! | [`context`] | passes the parts below to the roles |
 //! | [`slot_table`], [`outbox`] | every slot's state and target; the effects of the current step |
 //! | [`peers`] | which nodes are connected, and whether they are a quorum |
+//! | [`ranking`] | which nodes are healthy, and which stand in for the others; the controller supplies it |
 //! | [`ballots`] | the ballot counter |
 //! | [`timers`], [`reply_timer`] | the time, how long to wait for replies, and jitter |
 //!
@@ -167,6 +168,7 @@ mod pacer;
 mod peers;
 mod proposal;
 mod proposer;
+mod ranking;
 mod rebalancer;
 mod replica_set;
 mod reply_timer;
@@ -191,6 +193,7 @@ pub use message::SlotPromise;
 pub(crate) use message::SlotRejection;
 #[cfg(test)]
 pub(crate) use message::{PromisedData, Proposal};
+pub(crate) use ranking::{Candidate, Rank, Ranking};
 pub use state::AcceptorState;
 #[cfg(test)]
 pub(crate) use state::{Completeness, Vote};

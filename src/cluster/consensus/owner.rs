@@ -235,14 +235,18 @@ impl OwnerRole {
     /// tries again.
     fn yields_to_successor(&self, cx: &RoleContext, slot: Slot) -> bool {
         let state = cx.slots().state(slot);
-        let Some(successor) = cx.next_owner(slot) else {
+        let Some(chosen) = &state.chosen else {
             return false;
         };
-        let is_replica = state
-            .chosen
-            .is_some_and(|it| it.replicas.contains(successor));
+        let Some(successor) = cx.ranking().next_owner(chosen, cx.slots().targets(slot)) else {
+            return false;
+        };
+        let is_replica = chosen.replicas.contains(successor);
         // If the slot is frozen for any other reason, the successor may be waiting to catch up.
         let can_take_over = self.serving[slot].is_some() || state.promised.node == successor;
-        cx.is_unfit(cx.me()) && cx.peers().is_connected(successor) && is_replica && can_take_over
+        cx.ranking().is_unfit(cx.me())
+            && cx.peers().is_connected(successor)
+            && is_replica
+            && can_take_over
     }
 }

@@ -163,7 +163,7 @@ impl MovePacer {
 
     /// Whether no move at all may start now, so that the caller need not look for any.
     pub(super) fn is_paused(&self, cx: &RoleContext) -> bool {
-        cx.now() < self.paused_until && cx.unavailable().is_empty()
+        cx.now() < self.paused_until && cx.ranking().unavailable().next().is_none()
     }
 
     /// Chooses the next batch from `moves`, which may be none of them.
@@ -221,14 +221,14 @@ impl MovePacer {
         let lost_copies = cx.peers().lost_copies(cx.slots(), planned.slot);
         let is_contested = cx.slots().contested().contains(planned.slot);
 
-        if is_contested && cx.is_unfit(planned.from.owner) {
+        if is_contested && cx.ranking().is_unfit(planned.from.owner) {
             // Such an owner does not resume, so the slot is frozen until it has moved.
             Urgency::Evacuation
         } else if is_hand_off && self.is_disk_slow {
             // This node's own disk is slow, so taking the slot over would not help it. Do not
             // hurry.
             Urgency::Voluntary
-        } else if cx.unavailable().contains(&planned.from.owner)
+        } else if cx.ranking().is_unavailable(planned.from.owner)
             || planned.releases_stopping_replica(cx)
         {
             Urgency::Evacuation
@@ -253,9 +253,10 @@ impl Move {
     /// Whether the move drops a replica that leaves the cluster as it stops. Such a node waits for
     /// the move only until its drain timeout.
     fn releases_stopping_replica(&self, cx: &RoleContext) -> bool {
-        let is_stopping = |&node: &NodeId| cx.peers().is_reachable(node) && !cx.is_unfit(node);
-        let mut stopping = cx.unavailable().iter().copied().filter(is_stopping);
-        stopping.any(|node| cx.slots().is_excluded(node) && self.drops(node))
+        let ranking = cx.ranking();
+        let is_stopping = |&node: &NodeId| cx.peers().is_reachable(node) && !ranking.is_unfit(node);
+        let mut stopping = ranking.unavailable().filter(is_stopping);
+        stopping.any(|node| ranking.excluded().contains(&node) && self.drops(node))
     }
 
     /// Whether `node` loses its replica by the move.

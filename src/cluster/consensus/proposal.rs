@@ -346,7 +346,7 @@ impl SlotProposal {
             return;
         }
         let owner = self.base.owner;
-        let timeout = if cx.is_unfit(owner) {
+        let timeout = if cx.ranking().is_unfit(owner) {
             cx.config().unfit_owner_timeout
         } else {
             cx.timers().timeout(cx.config().owner_first_timeout)

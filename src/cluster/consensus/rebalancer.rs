@@ -47,15 +47,18 @@ impl Rebalancer {
             .collect()
     }
 
-    /// The slots of `owner` whose [next owner](RoleContext::next_owner) is this node.
+    /// The slots of `owner` whose [next owner](super::Ranking::next_owner) is this node.
     fn wanted_from(&self, cx: &RoleContext, owner: NodeId) -> SlotSet {
         let table = cx.slots();
+        let ranking = cx.ranking();
         let owned = table.owned_by(owner);
         let mut wanted = owned & &self.assigned;
         // This runs in every scan, so the sets first narrow down where this node could stand in.
-        if cx.unavailable().contains(&owner) && cx.is_healthy(cx.me()) {
+        if ranking.is_unavailable(owner) && ranking.is_healthy(cx.me()) {
             let candidates = &(owned & table.misplaced()) & table.voting();
-            let is_next = |&slot: &Slot| cx.next_owner(slot) == Some(cx.me());
+            let next_owner =
+                |slot: Slot| ranking.next_owner(table.chosen(slot)?, table.targets(slot));
+            let is_next = |&slot: &Slot| next_owner(slot) == Some(cx.me());
             wanted.extend(candidates.iter().filter(is_next));
         }
         wanted
@@ -76,7 +79,7 @@ impl Rebalancer {
         follower: &FollowerRole,
     ) -> Vec<Move> {
         let table = cx.slots();
-        let interrupted = if cx.is_unfit(owner) {
+        let interrupted = if cx.ranking().is_unfit(owner) {
             table.contested()
         } else {
             &SlotSet::EMPTY

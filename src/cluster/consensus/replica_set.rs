@@ -114,7 +114,9 @@ impl ReplicaSetPlanner {
             wanted.insert(0, me);
         }
         wanted.retain(|&node| {
-            chosen.replicas.contains(node) || cx.is_healthy(node) || self.has_data(cx, node, slot)
+            chosen.replicas.contains(node)
+                || cx.ranking().is_healthy(node)
+                || self.has_data(cx, node, slot)
         });
         let mut present = chosen.replicas.as_slice().to_vec();
         let peers = cx.peers();
@@ -163,7 +165,7 @@ impl ReplicaSetPlanner {
 
     fn is_ready(&self, cx: &RoleContext, slot: Slot, next: &Replicas) -> bool {
         let has_data = |node| self.has_data(cx, node, slot);
-        let is_awaited = |&node: &NodeId| cx.is_healthy(node) && !has_data(node);
+        let is_awaited = |&node: &NodeId| cx.ranking().is_healthy(node) && !has_data(node);
         let may_hold = |&node: &NodeId| cx.slots().may_hold(node, slot);
         let nodes = next.as_slice();
         next.has_quorum(has_data)

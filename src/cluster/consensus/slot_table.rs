@@ -150,11 +150,7 @@ impl SlotTable {
     /// Whether `node` is a replica of the slot, or may become one.
     pub(super) fn may_hold(&self, node: NodeId, slot: Slot) -> bool {
         self.chosen(slot)
-            .is_some_and(|chosen| chosen.replicas.contains(node) || !self.is_excluded(node))
-    }
-
-    pub(super) fn is_excluded(&self, node: NodeId) -> bool {
-        self.excluded.contains(&node)
+            .is_some_and(|chosen| chosen.replicas.contains(node) || !self.excluded.contains(&node))
     }
 
     pub(super) fn set_excluded(&mut self, nodes: BTreeSet<NodeId>) {

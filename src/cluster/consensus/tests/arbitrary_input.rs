@@ -10,12 +10,12 @@ use ratelimit_core::types::{
 };
 use ratelimit_engine::slots::SlotSource;
 
-use super::harness::{node, slot};
+use super::harness::{node, slot, unavailable_node};
 use super::strategies::{SLOTS, any_epoch, any_slot, any_slots, message};
 use crate::consensus::machine::SlotRole;
 use crate::consensus::{
     AcceptorState, Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage,
-    FetchedSlot, TaskId,
+    FetchedSlot, Rank, TaskId,
 };
 
 const ME: NodeId = NodeId(1);
@@ -373,13 +373,13 @@ impl CheckedNode {
             Action::Disconnected(n) => self.step(ConsensusEvent::Disconnected { peer: node(n) }),
             Action::SingleTarget(n) => self.step(ConsensusEvent::TargetsChanged {
                 targets: vec![Replicas::single(node(n)); usize::from(SLOT_COUNT)],
-                unavailable: [node(3)].into(),
+                ranking: unavailable_node(3, Rank::Stopping, &[]),
             }),
             Action::ReplicaTargets(nodes) => {
                 let nodes: Vec<NodeId> = nodes.into_iter().map(node).collect();
                 self.step(ConsensusEvent::TargetsChanged {
                     targets: vec![Replicas::from_nodes(&nodes); usize::from(SLOT_COUNT)],
-                    unavailable: [node(3)].into(),
+                    ranking: unavailable_node(3, Rank::Stopping, &[]),
                 });
             }
             Action::FellBehind(owner, slots) => {

@@ -17,8 +17,8 @@ use super::test_node::{Commit, FetchRequest, Node, ServedSlot, SlotData, Write};
 use crate::consensus::machine::SlotRole;
 use crate::consensus::state::same_nodes;
 use crate::consensus::{
-    AcceptorState, Completeness, Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent,
-    ConsensusMessage, FetchedSlot,
+    AcceptorState, Candidate, Completeness, Consensus, ConsensusConfig, ConsensusEffect,
+    ConsensusEvent, ConsensusMessage, FetchedSlot, Rank, Ranking,
 };
 
 /// The number of slots that the tests use.
@@ -31,6 +31,19 @@ pub(crate) fn node(n: u128) -> NodeId {
 
 pub(crate) fn slot(n: u16) -> Slot {
     Slot::new(n).unwrap()
+}
+
+/// A ranking in which node `n` is unavailable and has `rank`, and the `excluded` nodes may hold no
+/// replicas. All other nodes are healthy.
+pub(super) fn unavailable_node(n: u128, rank: Rank, excluded: &[u128]) -> Ranking {
+    let candidate = Candidate {
+        rank,
+        zone: None,
+        takes_replicas: !excluded.contains(&n),
+        is_unavailable: true,
+    };
+    let excluded = excluded.iter().copied().map(node).collect();
+    Ranking::new([(node(n), candidate)].into(), excluded)
 }
 
 pub(crate) fn epoch(counter: u64, n: u128) -> Epoch {
@@ -104,8 +117,8 @@ pub(super) struct World {
     /// recovery.
     pub(super) allow_two_servers: bool,
     pub(super) targets: Vec<Replicas>,
-    /// The nodes that are stopping, according to the targets.
-    pub(super) unavailable: BTreeSet<NodeId>,
+    /// The ranking that the nodes are given with the targets.
+    pub(super) ranking: Ranking,
 }
 
 impl World {
@@ -169,7 +182,7 @@ impl World {
             events: VecDeque::new(),
             dispatching: false,
             allow_two_servers: false,
-            unavailable: BTreeSet::new(),
+            ranking: Ranking::default(),
             targets: vec![Replicas::single(node(1)); usize::from(SLOT_COUNT)],
         };
         let mut first = first.into_iter();
@@ -595,7 +608,7 @@ impl World {
         for id in up {
             let event = ConsensusEvent::TargetsChanged {
                 targets: self.targets.clone(),
-                unavailable: self.unavailable.clone(),
+                ranking: self.ranking.clone(),
             };
             self.event(id.0, event);
         }

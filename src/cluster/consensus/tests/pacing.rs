@@ -2,8 +2,8 @@
 
 use ratelimit_core::types::Slot;
 
-use super::harness::{World, node};
-use crate::consensus::{ConsensusEffect, ConsensusEvent, ConsensusMessage};
+use super::harness::{World, node, unavailable_node};
+use crate::consensus::{ConsensusEffect, ConsensusEvent, ConsensusMessage, Rank};
 
 const SLOT_COUNT: u16 = 256;
 
@@ -175,19 +175,16 @@ fn timeouts_grow_until_slow_rounds_succeed() {
 #[test]
 fn the_slots_of_a_stopping_node_move_at_full_speed_however_slow_the_rounds() {
     let mut world = cluster();
-    world.unavailable.insert(node(1));
+    world.ranking = unavailable_node(1, Rank::Stopping, &[]);
     target_everything(&mut world, &[2, 3, 1]);
     run_with_slow_node(&mut world, 2, 4, 10);
     assert_eq!(batches(&world, 2, 1), [64; 4]);
 }
 
-/// How many slots node 4 gets from node 3, which must go, in a minute of slow rounds.
-fn slots_replaced_in_slow_rounds(mut world: World) -> usize {
-    world.unavailable.insert(node(3));
-    for n in 1..=4 {
-        let nodes = [node(3)].into();
-        world.event(n, ConsensusEvent::NodesExcluded { nodes });
-    }
+/// How many slots node 4 gets from node 3, which has `rank` and must go, in a minute of slow rounds.
+fn slots_replaced_in_slow_rounds(rank: Rank) -> usize {
+    let mut world = cluster();
+    world.ranking = unavailable_node(3, rank, &[3]);
     target_everything(&mut world, &[1, 2, 4]);
     run_with_slow_node(&mut world, 1, 4, 60);
     slots_replicated_on(&world, 4)
@@ -195,16 +192,13 @@ fn slots_replaced_in_slow_rounds(mut world: World) -> usize {
 
 #[test]
 fn a_replica_that_leaves_as_it_stops_is_replaced_at_full_speed_however_slow_the_rounds() {
-    let replaced = slots_replaced_in_slow_rounds(cluster());
+    let replaced = slots_replaced_in_slow_rounds(Rank::Leaving);
     assert_eq!(replaced, usize::from(SLOT_COUNT));
 }
 
 #[test]
 fn a_drained_replica_that_is_only_unfit_is_replaced_at_the_usual_pace() {
-    let mut world = cluster();
-    let nodes = [node(3)].into();
-    world.event(1, ConsensusEvent::NodesUnfit { nodes });
-    let replaced = slots_replaced_in_slow_rounds(world);
+    let replaced = slots_replaced_in_slow_rounds(Rank::Unfit);
     assert!((1..usize::from(SLOT_COUNT / 2)).contains(&replaced));
 }
 

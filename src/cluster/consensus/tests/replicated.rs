@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::harness::{ALL, World, epoch, node, settled_cluster, slot};
-use crate::consensus::{ConsensusEvent, ConsensusMessage};
+use super::harness::{ALL, World, epoch, node, settled_cluster, slot, unavailable_node};
+use crate::consensus::{ConsensusEvent, ConsensusMessage, Rank};
 
 #[test]
 #[ignore = "takes long (tools/test --all)"]
@@ -42,10 +42,7 @@ fn five_replicas_survive_two_crashes() {
 
 /// Node 2 is to take all slots from node 1, which is unfit.
 fn leave_unfit_owner(world: &mut World) {
-    for n in 1..=3 {
-        let nodes = [node(1)].into();
-        world.event(n, ConsensusEvent::NodesUnfit { nodes });
-    }
+    world.ranking = unavailable_node(1, Rank::Unfit, &[]);
     world.target_all(&ALL, &[2, 3, 1]);
 }
 

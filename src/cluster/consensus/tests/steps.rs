@@ -4,7 +4,6 @@
     reason = "each test matches only the effects that it is about"
 )]
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ratelimit_core::protocol::admin::HandOffStep;
@@ -18,7 +17,7 @@ use super::harness::{World, epoch, node, slot, slots};
 use crate::consensus::machine::SlotRole;
 use crate::consensus::{
     AcceptorState, Completeness, Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent,
-    ConsensusMessage, FetchedSlot, IgnoreReason,
+    ConsensusMessage, FetchedSlot, IgnoreReason, Ranking,
 };
 
 /// The names of node `n`'s effects from log index `from` on, without digests and timers.
@@ -339,7 +338,7 @@ fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
     let mut consensus = Consensus::new(me, states, config, 1);
     let mut step = |ms: u64, event| consensus.step(MonoTime::from_ns(ms * 1_000_000), event);
     let targets = vec![Replicas::single(me); usize::from(SLOT_COUNT)];
-    let unavailable = BTreeSet::new();
+    let ranking = Ranking::default();
     step(1, ConsensusEvent::Connected { peer: owner });
     let message = ConsensusMessage::DigestAnswered;
     step(
@@ -349,13 +348,7 @@ fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
             message,
         },
     );
-    let effects = step(
-        2,
-        ConsensusEvent::TargetsChanged {
-            targets,
-            unavailable,
-        },
-    );
+    let effects = step(2, ConsensusEvent::TargetsChanged { targets, ranking });
     let effects = step(3, caught_up(&effects));
     let Some(ConsensusEffect::Install { task, slots, .. }) = effects.first() else {
         panic!("{effects:?}");
@@ -420,20 +413,14 @@ fn slots_that_keep_missing_commits_are_fetched_unpaced_in_smaller_batches() {
     let mut consensus = Consensus::new(me, states, ConsensusConfig::default(), 1);
     let mut now = MonoTime::default();
     let targets = vec![Replicas::single(me); usize::from(SLOT_COUNT)];
-    let unavailable = BTreeSet::new();
+    let ranking = Ranking::default();
     consensus.step(now, ConsensusEvent::Connected { peer: owner });
     let digest_answered = ConsensusEvent::Received {
         from: owner,
         message: ConsensusMessage::DigestAnswered,
     };
     consensus.step(now, digest_answered);
-    let mut effects = consensus.step(
-        now,
-        ConsensusEvent::TargetsChanged {
-            targets,
-            unavailable,
-        },
-    );
+    let mut effects = consensus.step(now, ConsensusEvent::TargetsChanged { targets, ranking });
     for expected in [(16, true), (16, true), (8, false), (8, false), (1, false)] {
         let catch_up = effects.iter().find_map(|effect| match effect {
             ConsensusEffect::CatchUp {
@@ -482,7 +469,7 @@ fn parts_are_installed_as_they_arrive_and_one_per_tick_after_a_hand_off() {
     step(1, from_owner(ConsensusMessage::DigestAnswered));
     let retarget = ConsensusEvent::TargetsChanged {
         targets: vec![Replicas::single(me); usize::from(SLOT_COUNT)],
-        unavailable: BTreeSet::new(),
+        ranking: Ranking::default(),
     };
     let ConsensusEvent::Fetched { task, mut slots } = caught_up(&step(2, retarget)) else {
         unreachable!();
@@ -632,7 +619,7 @@ fn a_catch_up_from_local_data_is_void_after_the_learner_dropped_it() {
     };
     let targets_changed = |nodes| ConsensusEvent::TargetsChanged {
         targets: vec![replicas(nodes); usize::from(SLOT_COUNT)],
-        unavailable: BTreeSet::new(),
+        ranking: Ranking::default(),
     };
     step(ConsensusEvent::Start);
     step(ConsensusEvent::Connected { peer: node(1) });

@@ -1,6 +1,5 @@
 //! Drives a controller by hand, without its main loop.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -24,6 +23,7 @@ use tokio::task::LocalSet;
 use super::{Controller, Input};
 use crate::consensus::{
     Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage, FetchedSlot,
+    Ranking,
 };
 use crate::controller::handle::{CommandError, ControllerCommand};
 use crate::controller::tests::{cluster_options, roster_entry};
@@ -78,7 +78,7 @@ async fn begin_move(controller: &mut Controller) {
     let slot = Slot::new(9).unwrap();
     let records = vec![SlotRecord { slot, chosen }];
     let targets = vec![Replicas::single(local); slots];
-    let unavailable = BTreeSet::new();
+    let ranking = Ranking::default();
     let mut step = |event| consensus.step(clock::mono_now(), event);
     step(ConsensusEvent::Connected { peer: OTHER });
     step(ConsensusEvent::Received {
@@ -89,10 +89,7 @@ async fn begin_move(controller: &mut Controller) {
         from: OTHER,
         message: ConsensusMessage::DigestAnswered,
     });
-    let effects = step(ConsensusEvent::TargetsChanged {
-        targets,
-        unavailable,
-    });
+    let effects = step(ConsensusEvent::TargetsChanged { targets, ranking });
     let Some(&ConsensusEffect::CatchUp { task, .. }) = effects.first() else {
         panic!("{effects:?}");
     };

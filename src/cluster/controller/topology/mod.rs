@@ -4,7 +4,6 @@
 //! |---|---|
 //! | [`members`] | who belongs to the cluster, responds, and is connected |
 //! | [`placement`] | where slots should be |
-//! | [`ranking`] | the rule that placement follows while some nodes are not healthy |
 //! | [`neighbours`] | which peers get replication streams, pings and frequent digests |
 //! | [`quorums`] | questions about the replica sets of all slots |
 
@@ -12,4 +11,3 @@ pub(super) mod members;
 pub(super) mod neighbours;
 pub(super) mod placement;
 pub(super) mod quorums;
-mod ranking;

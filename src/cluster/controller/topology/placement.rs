@@ -1,5 +1,5 @@
 //! Computes each slot's *target* replicas. The ring gives the slot a copyset, and the
-//! [ranking](super::ranking) allows for the nodes that are not healthy. Targets are advisory:
+//! [`Ranking`] allows for the nodes that are not healthy. Targets are advisory:
 //! consensus moves slots towards them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,8 +15,7 @@ use ratelimit_core::types::{NodeId, Replicas, Slot, SlotConfig};
 use ratelimit_engine::clock;
 
 use super::members::Members;
-use super::ranking::{Candidate, Rank, Ranking};
-use crate::consensus::{Consensus, ConsensusEvent};
+use crate::consensus::{Candidate, Consensus, ConsensusEvent, Rank, Ranking};
 use crate::gossip::history::RosterHistory;
 use crate::gossip::roster::RosterEntry;
 
@@ -71,11 +70,6 @@ struct PlacementInputs {
     /// By slot, the chosen replicas with the owner first. Empty while all nodes are healthy.
     current: Vec<Replicas>,
     removed: BTreeSet<NodeId>,
-    /// The nodes that may hold no replicas.
-    excluded: BTreeSet<NodeId>,
-    /// The nodes that should give up their slots without delay.
-    unavailable: BTreeSet<NodeId>,
-    unfit: BTreeSet<NodeId>,
 }
 
 impl PlacementInputs {
@@ -95,7 +89,7 @@ impl PlacementInputs {
     /// The nodes that take slots.
     fn active_nodes(&self) -> impl Iterator<Item = NodeId> {
         let ids = self.ring.nodes.iter().map(|node| node.node);
-        ids.filter(|node| !self.excluded.contains(node))
+        ids.filter(|node| !self.ranking.excluded().contains(node))
     }
 }
 
@@ -188,26 +182,36 @@ impl Placement {
         self.inputs = inputs;
         Some(vec![
             // This comes first, because any event may start moves towards the previous targets.
-            ConsensusEvent::NodesExcluded {
-                nodes: self.inputs.excluded.clone(),
+            ConsensusEvent::TargetsChanged {
+                targets: self.targets.to_vec(),
+                ranking: self.inputs.ranking.clone(),
             },
             ConsensusEvent::NodesRemoved {
                 nodes: self.inputs.removed.clone(),
-            },
-            ConsensusEvent::NodesUnfit {
-                nodes: self.inputs.unfit.clone(),
-            },
-            ConsensusEvent::TargetsChanged {
-                targets: self.targets.to_vec(),
-                unavailable: self.inputs.unavailable.clone(),
             },
         ])
     }
 
     fn gather_inputs(&self, members: &Members, consensus: &Consensus) -> PlacementInputs {
+        let ranking = self.ranking(members, consensus);
+        let current = if ranking.are_all_healthy() {
+            Vec::new()
+        } else {
+            let replicas = |slot| consensus.chosen(slot).map_or_default(owner_first);
+            Slot::all().map(replicas).collect()
+        };
+        PlacementInputs {
+            ring: self.ring(&ranking, members, consensus),
+            ranking,
+            current,
+            removed: members.roster().removed().collect(),
+        }
+    }
+
+    /// Ranks the members that hold replicas, or may be given some.
+    fn ranking(&self, members: &Members, consensus: &Consensus) -> Ranking {
         let roster = members.roster();
-        let mut ranking = Ranking::default();
-        let mut unavailable = BTreeSet::new();
+        let mut candidates = BTreeMap::new();
         for entry in roster.entries().filter(|entry| entry.is_member()) {
             let node = entry.node;
             let takes_replicas =
@@ -217,31 +221,14 @@ impl Placement {
                     rank: rank(entry, members),
                     zone: entry.zone.clone().filter(|zone| !zone.is_empty()),
                     takes_replicas,
+                    is_unavailable: members.is_down(node)
+                        || entry.status.owner != OwnerEligibility::Eligible,
                 };
-                ranking.0.insert(node, candidate);
-                // A node that is only drained can wait for paced moves.
-                if members.is_down(node) || entry.status.owner != OwnerEligibility::Eligible {
-                    unavailable.insert(node);
-                }
+                candidates.insert(node, candidate);
             }
         }
-
-        let current = if ranking.0.keys().all(|&node| ranking.is_healthy(node)) {
-            Vec::new()
-        } else {
-            let replicas = |slot| consensus.chosen(slot).map_or_default(owner_first);
-            Slot::all().map(replicas).collect()
-        };
         let excluded = roster.entries().filter(|it| !it.status.may_hold_replicas());
-        PlacementInputs {
-            ring: self.ring(&ranking, members, consensus),
-            ranking,
-            current,
-            removed: roster.removed().collect(),
-            excluded: excluded.map(|entry| entry.node).collect(),
-            unavailable,
-            unfit: members.unfit_nodes().into_keys().collect(),
-        }
+        Ranking::new(candidates, excluded.map(|entry| entry.node).collect())
     }
 
     /// The ring has the nodes that take replicas. Only a lower replica count discards copies, so
@@ -249,10 +236,13 @@ impl Placement {
     fn ring(&self, ranking: &Ranking, members: &Members, consensus: &Consensus) -> Ring {
         let history = members.roster().history();
         let mut entries: Vec<_> = current_members(members).collect();
-        entries.retain(|entry| ranking.0.contains_key(&entry.node));
+        entries.retain(|entry| ranking.candidate(entry.node).is_some());
         entries.sort_by_key(|entry| entry.node);
 
-        let takes_replicas = |entry: &&RosterEntry| ranking.0[&entry.node].takes_replicas;
+        let takes_replicas = |entry: &&RosterEntry| {
+            let candidate = ranking.candidate(entry.node);
+            candidate.is_some_and(|it| it.takes_replicas)
+        };
         let was_replicated = self.desired_replicas > 1
             && entries.iter().copied().filter(takes_replicas).count() < MIN_NODES_FOR_REPLICATION
             && members.others().next().is_some()

@@ -1,4 +1,8 @@
-//! The rule that chooses a slot's replicas while some nodes are not healthy.
+//! Which nodes are healthy, and the rules that choose a slot's nodes while some are not.
+//!
+//! The controller ranks the members, computes the targets from that ranking, and gives both to
+//! consensus in one event. So the targets and the moves towards them rest on the same opinion of
+//! each node. Like the targets, the ranking is advisory: no quorum depends on it.
 //!
 //! A slot's target is its best nodes: by [`Rank`], then in distinct zones, and then in the order of
 //! its copyset. A node that is expected to recover counts as healthy for the replicas that it has,
@@ -15,13 +19,13 @@
 //! It follows that no move lowers the number of healthy replicas, and that a slot which has reached
 //! its target stays there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use ratelimit_core::types::{NodeId, Replicas};
+use ratelimit_core::types::{NodeId, Replicas, SlotConfig};
 
 /// How good a replica a node makes, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Rank {
+pub(crate) enum Rank {
     Healthy,
     Unfit,
     /// It is drained or leaving, and still votes.
@@ -33,30 +37,98 @@ pub(super) enum Rank {
 
 /// A node that holds replicas, or may be given some.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Candidate {
-    pub(super) rank: Rank,
+pub(crate) struct Candidate {
+    pub(crate) rank: Rank,
     /// A node without a zone counts as a zone of its own.
-    pub(super) zone: Option<String>,
+    pub(crate) zone: Option<String>,
     /// False if it is leaving, or if the cluster has stopped waiting for it. It can then only keep
     /// the replicas that it has.
-    pub(super) takes_replicas: bool,
+    pub(crate) takes_replicas: bool,
+    /// Whether it should give up its slots without delay, because it is down, stopping or unfit. A
+    /// node that is only drained can wait for paced moves.
+    pub(crate) is_unavailable: bool,
 }
 
-/// All candidates.
+/// What is known about the health of all nodes. By default that is nothing, so all are healthy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Ranking(pub(super) BTreeMap<NodeId, Candidate>);
+pub(crate) struct Ranking {
+    candidates: BTreeMap<NodeId, Candidate>,
+    excluded: BTreeSet<NodeId>,
+}
 
 impl Ranking {
-    pub(super) fn rank(&self, node: NodeId) -> Option<Rank> {
-        self.0.get(&node).map(|candidate| candidate.rank)
+    /// `excluded` are the nodes that may hold no replicas, including former members.
+    pub(crate) const fn new(
+        candidates: BTreeMap<NodeId, Candidate>,
+        excluded: BTreeSet<NodeId>,
+    ) -> Self {
+        Self {
+            candidates,
+            excluded,
+        }
     }
 
+    pub(crate) fn candidate(&self, node: NodeId) -> Option<&Candidate> {
+        self.candidates.get(&node)
+    }
+
+    pub(crate) fn rank(&self, node: NodeId) -> Option<Rank> {
+        self.candidate(node).map(|candidate| candidate.rank)
+    }
+
+    /// The nodes that may hold no replicas. No replica begins to move to one of them, whatever the
+    /// targets say.
+    pub(crate) const fn excluded(&self) -> &BTreeSet<NodeId> {
+        &self.excluded
+    }
+
+    /// Whether nothing speaks against `node`.
+    ///
+    /// Consensus can learn of a replica before the controller has ranked it. Such a node counts as
+    /// healthy.
     pub(super) fn is_healthy(&self, node: NodeId) -> bool {
-        self.rank(node) == Some(Rank::Healthy)
+        let rank = self.rank(node).unwrap_or(Rank::Healthy);
+        rank == Rank::Healthy && !self.excluded.contains(&node)
+    }
+
+    /// Whether every candidate is healthy, so that each slot's target is its copyset.
+    pub(crate) fn are_all_healthy(&self) -> bool {
+        self.candidates.values().all(|it| it.rank == Rank::Healthy)
+    }
+
+    /// Hand-offs and failovers avoid waiting for an unfit node.
+    pub(super) fn is_unfit(&self, node: NodeId) -> bool {
+        self.rank(node) == Some(Rank::Unfit)
+    }
+
+    /// See [`Candidate::is_unavailable`].
+    pub(super) fn is_unavailable(&self, node: NodeId) -> bool {
+        self.candidate(node).is_some_and(|it| it.is_unavailable)
+    }
+
+    /// The nodes that should give up their slots without delay. They may include this one.
+    pub(super) fn unavailable(&self) -> impl Iterator<Item = NodeId> {
+        let unavailable = self.candidates.iter().filter(|(_, it)| it.is_unavailable);
+        unavailable.map(|(&node, _)| node)
+    }
+
+    /// The node that should take over next, in a slot with the configuration `chosen`.
+    ///
+    /// That is its target owner. But an unavailable owner does not wait until that node has become
+    /// a replica: if a healthy one of the present replicas can take over, it does. For example, if
+    /// A is stopping, and its slot is to move from A B C to N C B, then C takes over at once.
+    pub(super) fn next_owner(&self, chosen: &SlotConfig, targets: Replicas) -> Option<NodeId> {
+        let target_owner = *targets.as_slice().first()?;
+        if targets.quorum() == 1 || !self.is_unavailable(chosen.owner) {
+            return Some(target_owner);
+        }
+        let mut nodes = targets.as_slice().iter().chain(chosen.replicas.as_slice());
+        let stand_in = nodes.find(|&&it| chosen.replicas.contains(it) && self.is_healthy(it));
+        Some(stand_in.copied().unwrap_or(target_owner))
     }
 
     /// The target, with its owner first, of a slot whose replicas are `current`.
-    pub(super) fn target(&self, copyset: Replicas, current: Replicas) -> Replicas {
+    pub(crate) fn target(&self, copyset: Replicas, current: Replicas) -> Replicas {
         let slot = SlotNodes {
             copyset,
             current,
@@ -66,7 +138,7 @@ impl Ranking {
                 .any(|&it| self.rank(it) == Some(Rank::Leaving)),
         };
         let is_as_good_as_healthy = |node| {
-            let candidate = self.0.get(node);
+            let candidate = self.candidates.get(node);
             candidate.is_some_and(|it| slot.rank_as_replica(*node, it) == Rank::Healthy)
         };
 
@@ -86,7 +158,7 @@ impl Ranking {
         let preference = |node: NodeId, candidate: &Candidate| {
             let is_new = !slot.current.contains(node);
             let shares_zone =
-                |other| candidate.zone.is_some() && self.0[other].zone == candidate.zone;
+                |other| candidate.zone.is_some() && self.candidates[other].zone == candidate.zone;
             (
                 slot.rank_as_replica(node, candidate),
                 // Copying to a node that is not healthy may never end.
@@ -98,7 +170,7 @@ impl Ranking {
                 slot.distance(node),
             )
         };
-        let candidates = self.0.iter().filter(|&(&node, candidate)| {
+        let candidates = self.candidates.iter().filter(|&(&node, candidate)| {
             !chosen.contains(&node) && (candidate.takes_replicas || slot.current.contains(node))
         });
         let best = candidates.min_by_key(|&(&node, candidate)| preference(node, candidate));
@@ -138,6 +210,7 @@ impl SlotNodes {
 mod tests {
     use proptest::prelude::*;
     use proptest::sample::{select, subsequence};
+    use ratelimit_core::types::Epoch;
 
     use super::*;
 
@@ -160,10 +233,13 @@ mod tests {
                 rank,
                 zone: zones.get(index..=index).map(str::to_owned),
                 takes_replicas: rank != Rank::Leaving,
+                is_unavailable: matches!(rank, Rank::Unfit | Rank::Down),
             };
             (NodeId(letter.into()), candidate)
         };
-        Ranking(letters.bytes().enumerate().map(candidate).collect())
+        let candidates = letters.bytes().enumerate().map(candidate).collect();
+        let excluded = nodes("LM").as_slice().iter().copied().collect();
+        Ranking::new(candidates, excluded)
     }
 
     #[test]
@@ -187,6 +263,36 @@ mod tests {
         for (case, members, zones, current, copyset, expected) in cases {
             let target = ranking(members, zones).target(nodes(copyset), nodes(current));
             assert_eq!(target, nodes(expected), "{case}");
+        }
+    }
+
+    #[test]
+    fn an_unavailable_owner_hands_over_to_a_healthy_replica_first() {
+        #[rustfmt::skip]
+        let cases = [
+            ("a healthy owner waits for the target owner", "ABC", "NCB", b'N'),
+            ("so does one that is only drained", "LBC", "NCB", b'N'),
+            ("the order of the targets decides", "SBC", "NCB", b'C'),
+            ("a replica that is no target stands in too", "SDC", "NAB", b'C'),
+            ("a replica that is not ranked yet stands in too", "SDX", "NAB", b'X'),
+            ("a leaver does not stand in", "SDL", "NAB", b'N'),
+            ("a slot that is to have one replica moves once", "SBC", "N", b'N'),
+        ];
+        let ranking = ranking("ABCNSLD", "");
+        for (case, current, targets, expected) in cases {
+            let replicas = nodes(current);
+            let owner = replicas.as_slice()[0];
+            let chosen = SlotConfig {
+                version: 1,
+                epoch: Epoch {
+                    counter: 1,
+                    node: owner,
+                },
+                owner,
+                replicas,
+            };
+            let next_owner = ranking.next_owner(&chosen, nodes(targets));
+            assert_eq!(next_owner, Some(NodeId(expected.into())), "{case}");
         }
     }
 
