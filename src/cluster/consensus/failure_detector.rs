@@ -142,7 +142,7 @@ impl FailureDetector {
         self.uptime += now.since(last_tick).min(timeout / 2) / self.multiplier.max(1);
 
         self.nodes.retain(|&node, status| {
-            cx.is_connected(node)
+            cx.peers().is_connected(node)
                 || owners.contains(&node)
                 || now.since(status.last_heard) <= timeout
         });
@@ -162,7 +162,7 @@ impl FailureDetector {
             return Vec::new();
         };
         let slots = || monitored_slots(cx).filter(move |(_, config)| config.owner == owner);
-        let rank_delay = if cx.is_unfit(cx.me()) {
+        let rank_delay = if cx.ranking().is_unfit(cx.me()) {
             cx.config().unfit_rank_delay
         } else {
             cx.config().rank_delay
@@ -228,7 +228,7 @@ impl PreVote {
         }
 
         let mut ranked = replicas.to_vec();
-        ranked.sort_by_key(|&node| cx.is_unfit(node));
+        ranked.sort_by_key(|&node| cx.ranking().is_unfit(node));
 
         // Suppose that the replicas are [owner, A, B], and this node is B. If A agrees, B waits one
         // turn from A's vote, so that the two do not preempt each other.
@@ -255,7 +255,7 @@ fn voters(cx: &RoleContext, owner: NodeId) -> BTreeSet<NodeId> {
     for (_, config) in monitored_slots(cx).filter(|(_, config)| config.owner == owner) {
         voters.extend(config.replicas.as_slice());
     }
-    voters.retain(|&node| node != owner && cx.is_connected(node));
+    voters.retain(|&node| node != owner && cx.peers().is_connected(node));
     voters
 }
 
