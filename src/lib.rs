@@ -131,7 +131,7 @@ pub use ratelimit_server::testing;
 pub mod config {
     pub use ratelimit_config::{
         AfterPowerLoss, BearerToken, ClockConfig, ClusterConfig, ConfigError, Diagnostic,
-        HeaderStyle, HttpConfig, InvalidToken, KeyFrom, LogConfig, LogError, LogFormat, NodeConfig,
+        HeaderStyle, HttpConfig, InvalidToken, LogConfig, LogError, LogFormat, NodeConfig,
         PolicyFile, RespConfig, ServerConfig, Severity, SourceLocation, StorageConfig, TableConfig,
         TokenConfig, TokenRole, UdpConfig, Validated, WaitersConfig, parse_level, render_policies,
     };

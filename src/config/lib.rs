@@ -25,14 +25,14 @@ pub use log::{LogError, LogFormat, parse_level};
 pub use node::{
     AfterPowerLoss, ClockConfig, ClusterConfig, HttpConfig, LogConfig, NodeConfig, NodeFlags,
     NodeSources, RespConfig, ServerConfig, StorageConfig, TableConfig, TokenConfig, UdpConfig,
-    WaitersConfig, add_start_tokens, has_required_token, parse_key_source,
+    WaitersConfig, add_start_tokens, has_required_token,
 };
 pub use policies::implies as limit_implies;
 pub use policies::{
     MAX_POLICY_TEXT_BYTES, PolicyFile, check_file_overrides, file_override_line,
     file_override_table, render_policies,
 };
-pub use ratelimit_core::types::{BearerToken, HeaderStyle, InvalidToken, KeyFrom, TokenRole};
+pub use ratelimit_core::types::{BearerToken, HeaderStyle, InvalidToken, TokenRole};
 pub use units::{UnitError, format_bytes, format_duration, parse_bytes, parse_duration};
 pub use validate::{ConfigFileKind, validate};
 pub use watch::PolicyFileWatcher;

@@ -7,12 +7,9 @@ const POLICIES: &str = "policy.api.limit = '1/hour'\npolicy.other.limit = '100/h
 
 const BY_ADDRESS: &str = "/v1/forward-auth/policy=api&key_from=client-address";
 
-/// These are meant for callers of `/v1/check`.
 const NODE_SETTINGS: &str = "[http]
     listen = '127.0.0.1:0'
     timeout = '1min'
-    deny_status = 418
-    key_from = 'header:x-user'
 ";
 
 #[tokio::test]
@@ -41,8 +38,13 @@ async fn only_the_settings_in_the_path_choose_the_key_and_the_status() {
     let denied = get(node, &format!("{BY_ADDRESS}&deny_status=403"), &client);
     assert_eq!((denied.status, denied.body.as_str()), (403, ""));
     assert!(denied.number("retry-after") > 0);
-    let plain_check = || get(node, "/v1/check/api", &client).status;
-    assert_eq!([plain_check(), plain_check()], [200, 418]);
+
+    let without_key = get(node, "/v1/check/api", &client);
+    assert_eq!(without_key.status, 400);
+    assert!(
+        without_key.body.contains("/v1/forward-auth"),
+        "{without_key:?}"
+    );
 }
 
 #[tokio::test]

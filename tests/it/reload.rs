@@ -366,13 +366,10 @@ fn a_reload_names_the_changed_settings_that_need_a_restart() {
         log_after(&node, "policies reloaded", || node.signal("HUP"));
         assert!(!node.log().snapshot().contains(RESTART));
 
-        let changes = "deny_status = 403\nallow_anonymous = true\n[table]\nmax_memory = '1 GiB'";
+        let changes = "headers = 'none'\nallow_anonymous = true\n[table]\nmax_memory = '1 GiB'";
         sandbox.write_settings(&format!("{settings}{changes}"));
         let line = log_after(&node, RESTART, || node.signal("HUP"));
         let (_, keys) = line.split_once(RESTART).unwrap();
-        assert!(
-            keys.starts_with("http.deny_status, table.max_memory"),
-            "{line}"
-        );
+        assert!(keys.starts_with("http.headers, table.max_memory"), "{line}");
     }
 }

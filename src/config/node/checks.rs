@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use ratelimit_core::types::{KeyFrom, MAX_WEIGHT, TokenRole, parse_host_port};
+use ratelimit_core::types::{MAX_WEIGHT, TokenRole, parse_host_port};
 
 use super::NodeConfig;
 use super::sections::{ClusterConfig, HttpConfig, RespConfig, is_loopback};
@@ -223,8 +223,7 @@ pub(super) fn has_data(data_dir: &Path) -> bool {
 
 pub(super) fn check_http(http: &HttpConfig) -> Vec<SettingProblem> {
     let mut problems = Vec::new();
-    let has_client_token = http.has_token(TokenRole::Client);
-    if has_client_token && http.allow_anonymous {
+    if http.has_token(TokenRole::Client) && http.allow_anonymous {
         let message = "`allow_anonymous` has no effect while there is a client token";
         let hint = "remove it, or else removing the last client token will open the node";
         problems.push(SettingProblem::warning("http.allow_anonymous", message).hint(hint));
@@ -245,7 +244,6 @@ pub(super) fn check_http(http: &HttpConfig) -> Vec<SettingProblem> {
         }
     }
     problems.extend(check_token_names(http));
-    problems.extend(check_key_from(http, has_client_token));
     problems
 }
 
@@ -270,51 +268,6 @@ fn check_token_names(http: &HttpConfig) -> Vec<SettingProblem> {
         }
     }
     problems
-}
-
-fn check_key_from(http: &HttpConfig, has_client_token: bool) -> Vec<SettingProblem> {
-    let mut problems = Vec::new();
-    let uses = |source| http.key_from.contains(&source);
-    let uses_header = |name: &str| uses(KeyFrom::Header(name.to_owned()));
-    if has_client_token && uses_header("authorization") {
-        let message = "the key cannot come from `Authorization`, which carries the client token";
-        let hint = "have the proxy copy its client's header to another, such as \
-                    \"header:x-client-authorization\"";
-        let problem = SettingProblem::error("http.key_from", message).hint(hint);
-        problems.push(problem.conflicts_with("http.tokens"));
-    }
-    if uses_header("forwarded") || uses_header("x-forwarded-for") {
-        let message = "clients can choose their own key by sending this header themselves";
-        let hint = "use \"forwarded\" or \"client-address\", with `trusted_proxies`";
-        problems.push(SettingProblem::warning("http.key_from", message).hint(hint));
-    }
-    if http.trusted_proxies == 0 && uses(KeyFrom::Forwarded) {
-        let message = "\"forwarded\" requires `trusted_proxies`";
-        let hint = "set it to the number of your proxies that append to `Forwarded`";
-        let problem = SettingProblem::error("http.key_from", message).hint(hint);
-        problems.push(problem.conflicts_with("http.trusted_proxies"));
-    }
-    if http.trusted_proxies > 0 && !uses(KeyFrom::ClientAddress) && !uses(KeyFrom::Forwarded) {
-        let message = "`trusted_proxies` has no effect unless `key_from` is \"client-address\" or \
-                       \"forwarded\"";
-        problems.push(SettingProblem::warning("http.trusted_proxies", message));
-    }
-    problems
-}
-
-/// No default suits `"client-address"`. With too few proxies, all clients share the key of a proxy,
-/// and with too many, they can choose their own.
-pub(super) fn require_trusted_proxies(
-    http: &HttpConfig,
-    origins: &Origins,
-) -> Option<SettingProblem> {
-    if !http.key_from.contains(&KeyFrom::ClientAddress) || origins.is_set("http.trusted_proxies") {
-        return None;
-    }
-    let message = "\"client-address\" requires `trusted_proxies`";
-    let hint = "set it in [http] to the number of your proxies that append to `X-Forwarded-For`, or \
-                to 0 if clients connect to the node directly";
-    Some(SettingProblem::error("http.key_from", message).hint(hint))
 }
 
 pub(super) fn check_tls(http: &HttpConfig, resp: &RespConfig) -> Option<SettingProblem> {

@@ -11,7 +11,7 @@ use serde::Deserialize as _;
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
-use super::{NodeConfig, TABLES};
+use super::{NodeConfig, REMOVED_KEYS, TABLES};
 use crate::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
 use crate::source::SourceFile;
 use crate::suggest;
@@ -175,6 +175,12 @@ fn deserialize(root: DeTable<'_>) -> Result<NodeConfig, String> {
 }
 
 fn unknown_variable(name: &str) -> Diagnostic {
+    for &(key, hint) in REMOVED_KEYS {
+        if variable_name(key) == name {
+            return error(name, &format!("`{key}` has been removed"), Some(hint));
+        }
+    }
+
     let mut known: Vec<String> = keys().map(|key| variable_name(&key)).collect();
     known.push(CONFIG_VARIABLE.to_owned());
     // With the common prefix, all names would look alike.

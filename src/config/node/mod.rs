@@ -30,7 +30,6 @@ pub use sections::{
 use serde::{Deserialize, Deserializer};
 use strum::{IntoStaticStr, VariantArray};
 use toml::de::{DeTable, DeValue};
-pub use values::parse_key_source;
 
 use super::diagnostic::{ConfigError, Diagnostic, Validated};
 use super::source::{Reporter, SourceFile, Span, TableKeys};
@@ -60,12 +59,33 @@ const TABLES: &[TableKeys<'_>] = &[
     ("waiters", &["max_per_key", "max_per_caller", "max_per_node"]),
     ("log", &["format", "level", "otlp"]),
     ("http", &[
-        "listen", "probe_listen", "headers", "deny_status", "key_from", "trusted_proxies",
-        "token_file", "token_name", "timeout", "max_connection_age", "tls_cert", "tls_key",
-        "tls_client_ca", "allow_anonymous", "tokens",
+        "listen", "probe_listen", "headers", "token_file", "token_name", "timeout",
+        "max_connection_age", "tls_cert", "tls_key", "tls_client_ca", "allow_anonymous", "tokens",
     ]),
     ("resp", &["listen", "tls"]),
     ("udp", &["disable_gso", "max_mtu"]),
+];
+
+/// The dotted keys that the previous release accepts and this one does not, each with a hint that
+/// names its replacement. Ignoring them could switch a limit off.
+const REMOVED_KEYS: &[(&str, &str)] = &[
+    (
+        "http.deny_status",
+        "if it is 429, just delete it; otherwise, first have your proxy call \
+         /v1/forward-auth/policy=NAME&key_from=SOURCE&deny_status=STATUS instead of /v1/check",
+    ),
+    (
+        "http.key_from",
+        "if it is \"request\", just delete it; otherwise, first have your proxy call \
+         /v1/forward-auth/policy=NAME&key_from=SOURCE instead of /v1/check, and have all other \
+         callers pass `key`",
+    ),
+    (
+        "http.trusted_proxies",
+        "if no key comes from the client's address, just delete it; otherwise, first have your \
+         proxy call /v1/forward-auth/policy=NAME&key_from=SOURCE&trusted_proxies=COUNT instead of \
+         /v1/check",
+    ),
 ];
 
 /// The settings of one node. Each field is the key of the same name in `node.toml`.
@@ -262,8 +282,7 @@ fn check_loaded(
     config: NodeConfig,
     origins: &Origins,
 ) -> Result<Validated<NodeConfig>, ConfigError> {
-    let mut problems = config.problems();
-    problems.extend(checks::require_trusted_proxies(&config.http, origins));
+    let problems = config.problems();
     Validated::new(config, origins.diagnose(problems))
 }
 
@@ -516,8 +535,7 @@ impl<'de> Deserialize<'de> for AfterPowerLoss {
 pub(super) fn validate(source: &SourceFile) -> Result<Vec<Diagnostic>, ConfigError> {
     let (config, origins) = parse(source)?;
     let requires_token = config.http.has_token(TokenRole::Client);
-    let mut problems = config.check_frontends(requires_token);
-    problems.extend(checks::require_trusted_proxies(&config.http, &origins));
+    let problems = config.check_frontends(requires_token);
     Ok(Validated::new((), origins.diagnose(problems))?.warnings)
 }
 
@@ -588,9 +606,15 @@ fn report_unknown_key(reporter: &Reporter<'_>, root: &DeTable<'_>, path: &serde_
         }
         _ => ("", Some(root)),
     };
-    if let Some((key, _)) = table.and_then(|table| table.get_key_value(key.as_str()))
-        && let Some(known) = TABLES.iter().find(|(table, _)| *table == name)
-    {
+    let Some((key, _)) = table.and_then(|table| table.get_key_value(key.as_str())) else {
+        return;
+    };
+
+    let dotted = format!("{name}.{}", key.get_ref());
+    if let Some(&(_, hint)) = REMOVED_KEYS.iter().find(|&&(removed, _)| dotted == removed) {
+        let message = format!("`{dotted}` has been removed");
+        reporter.error(&key.span(), message, Some(hint));
+    } else if let Some(known) = TABLES.iter().find(|(table, _)| *table == name) {
         reporter.unknown_key(key, *known, TABLES, None);
     }
 }

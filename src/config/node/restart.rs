@@ -37,8 +37,8 @@ impl NodeConfig {
         compare!(WaitersConfig in waiters: max_per_key, max_per_caller, max_per_node);
         compare!(LogConfig in log: format, level, otlp);
         // A reload applies the tokens.
-        compare!(HttpConfig in http: listen, probe_listen, headers, deny_status, key_from,
-            trusted_proxies, timeout, max_connection_age, tls_cert, tls_key, tls_client_ca;
+        compare!(HttpConfig in http: listen, probe_listen, headers, timeout, max_connection_age,
+            tls_cert, tls_key, tls_client_ca;
             except token, token_file, token_name, tokens, allow_anonymous);
         compare!(RespConfig in resp: listen, tls);
         compare!(UdpConfig in udp: disable_gso, max_mtu);

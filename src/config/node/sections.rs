@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytesize::{GIB, KIB, MIB, TIB};
 use ratelimit_core::protocol::{MAX_MTU, MIN_MTU};
-use ratelimit_core::types::{BearerToken, HeaderStyle, KeyFrom, MAX_WEIGHT, TokenRole};
+use ratelimit_core::types::{BearerToken, HeaderStyle, MAX_WEIGHT, TokenRole};
 use serde::Deserialize;
 
 use super::values::{self, DAY, HOUR, MINUTE, SECOND};
@@ -287,19 +287,6 @@ pub struct HttpConfig {
     /// The rate limit headers in responses. Default: `"ietf"`.
     #[serde(deserialize_with = "values::one_of")]
     pub headers: HeaderStyle,
-    /// The status code with which `/v1/check/{policy}` denies, 400 to 599. nginx's `auth_request`
-    /// understands only 401 and 403. Default: 429.
-    #[serde(deserialize_with = "values::integer::<_, _, 400, 599>")]
-    pub deny_status: u16,
-    /// Where the key comes from if the request does not specify one. The first source that the
-    /// request has is used. Default: none (`"request"`), so every request must specify its key.
-    #[serde(deserialize_with = "values::key_from")]
-    pub key_from: Vec<KeyFrom>,
-    /// The number of reverse proxies whose `X-Forwarded-For` or `Forwarded` entries are trusted, 0
-    /// to 16. Default: 0, which uses the address of the connection. A `node.toml` that takes keys from
-    /// the client's address must state it.
-    #[serde(deserialize_with = "values::integer::<_, _, 0, 16>")]
-    pub trusted_proxies: usize,
     /// An admin token for programs that embed a node. `node.toml` accepts tokens only in files.
     #[serde(skip)]
     pub token: Option<BearerToken>,
@@ -371,9 +358,6 @@ impl Default for HttpConfig {
             listen: None,
             probe_listen: None,
             headers: HeaderStyle::Ietf,
-            deny_status: 429,
-            key_from: Vec::new(),
-            trusted_proxies: 0,
             token: None,
             token_file: None,
             token_name: "admin".to_owned(),

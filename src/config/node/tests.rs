@@ -3,7 +3,7 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use ratelimit_core::types::{HeaderStyle, KeyFrom, TokenRole};
+use ratelimit_core::types::{HeaderStyle, TokenRole};
 use tempfile::TempDir;
 
 use super::*;
@@ -110,9 +110,6 @@ const EVERY_KEY: &str = r#"
     [http]
     listen = "127.0.0.1:8"
     headers = "both"
-    deny_status = 403
-    key_from = "client-address"
-    trusted_proxies = 2
     token_file = "token"
     token_name = "alice"
     allow_anonymous = false
@@ -181,9 +178,6 @@ fn a_file_can_set_every_key() {
         http: HttpConfig {
             listen: Some("127.0.0.1:8".parse().unwrap()),
             headers: HeaderStyle::Both,
-            deny_status: 403,
-            key_from: vec![KeyFrom::ClientAddress],
-            trusted_proxies: 2,
             token: None,
             probe_listen: Some("127.0.0.1:9".parse().unwrap()),
             tokens: vec![TokenConfig {
@@ -310,7 +304,6 @@ fn an_invalid_value_is_reported_with_its_key_and_position() {
         ("server.drain_timeout", r#""99999999999999999999s""#, "must be from 0s to 1hour"),
         ("udp.max_mtu", "1279", "must be from 1280 to 9000"),
         ("http.listen", r#""7480""#, "expected a host and port"),
-        ("http.deny_status", "200", "must be from 400 to 599"),
         ("http.headers", r#""x""#, "expected \""),
         ("http.timeout", r#""2min""#, "must be from 1ms to 1min"),
     ];
@@ -519,9 +512,6 @@ fn mistakes_in_access_settings_are_reported_with_their_line() {
         (format!("{client}\n{client}\nname = 't'"), "2:1: warning: ", "also named `t`"),
         ("[[http.tokens]]\nfile = 't'".into(), "2:1: error: ", "missing field `role`"),
         (format!("allow_anonymous = true\n{client}"), "2:19: warning: ", "will open the node"),
-        (format!("key_from = ['header:Authorization']\n{client}"), "2:12: error: ", "carries the client token"),
-        ("key_from = 'forwarded'".into(), "2:12: error: ", "requires `trusted_proxies`"),
-        ("key_from = 'header:forwarded'".into(), "2:12: warning: ", "choose their own key"),
         ("listen = '[::1]:1'\nprobe_listen = '[::1]:1'".into(), "3:16: error: ", "same address"),
     ];
     for (text, prefix, cause) in cases {
@@ -534,49 +524,40 @@ fn mistakes_in_access_settings_are_reported_with_their_line() {
 }
 
 #[test]
-fn key_from_accepts_one_source_or_a_list() {
-    let header = || KeyFrom::Header("x-api-key".into());
-    let address = KeyFrom::AddressHeader("x-real-ip".into());
-    for (text, expected) in [
-        ("'request'", Some(vec![])),
-        ("'client-address'", Some(vec![KeyFrom::ClientAddress])),
-        ("'header:X-Api-Key'", Some(vec![header()])),
-        ("'header: x-api-key'", Some(vec![header()])),
-        ("'address:X-Real-IP'", Some(vec![address])),
-        (
-            "['header:x-api-key', 'forwarded']",
-            Some(vec![header(), KeyFrom::Forwarded]),
-        ),
-        ("'header:'", None),
-        ("'header:a b'", None),
-        ("'x-api-key'", None),
-        ("['request', 'forwarded']", None),
-        ("[1]", None),
-    ] {
-        let config = parse_text(&format!("http.key_from = {text}")).ok();
-        assert_eq!(config.map(|c| c.http.key_from), expected, "{text}");
-    }
-}
-
-#[test]
-fn client_address_needs_a_stated_number_of_proxies() {
-    let text = "[http]\nkey_from = ['header:x-api-key', 'client-address']\n";
-    let refusal = "2:12: error: \"client-address\" requires `trusted_proxies`";
-    assert_prefixes(&file_diagnostics(text), &[refusal]);
-    assert!(validate(&SourceFile::new("node.toml", text)).is_err());
-
-    for proxies in [0, 1] {
-        let text = format!("{text}trusted_proxies = {proxies}");
-        assert_prefixes(&file_diagnostics(&text), &[]);
-    }
-}
-
-#[test]
-fn warns_about_trusted_proxies_without_client_address() {
+fn all_removed_keys_are_reported_with_their_replacement() {
+    // The first two are in the previous release's sample, with these values.
+    let text = "[http]\ndeny_status = 429\nkey_from = 'request'\ntrusted_proxies = 0\n";
+    let in_file = file_diagnostics(text);
     assert_prefixes(
-        &file_diagnostics("[http]\ntrusted_proxies = 1"),
-        &["2:19: warning: `trusted_proxies` has no effect"],
+        &in_file,
+        &[
+            "2:1: error: `http.deny_status` has been removed",
+            "3:1: error: `http.key_from` has been removed",
+            "4:1: error: `http.trusted_proxies` has been removed",
+        ],
     );
+
+    let in_environment = env_diagnostics(&[
+        ("RATELIMITD_HTTP_DENY_STATUS", "403"),
+        ("RATELIMITD_HTTP_KEY_FROM", "client-address"),
+        ("RATELIMITD_HTTP_TRUSTED_PROXIES", "1"),
+    ]);
+    assert_prefixes(
+        &in_environment,
+        &[
+            "RATELIMITD_HTTP_DENY_STATUS: error: `http.deny_status` has been removed",
+            "RATELIMITD_HTTP_KEY_FROM: error: `http.key_from` has been removed",
+            "RATELIMITD_HTTP_TRUSTED_PROXIES: error: `http.trusted_proxies` has been removed",
+        ],
+    );
+
+    for diagnostics in [in_file, in_environment] {
+        let replacements = ["&deny_status=", "&key_from=", "&trusted_proxies="];
+        for (diagnostic, replacement) in diagnostics.iter().zip(replacements) {
+            assert!(diagnostic.contains("/v1/forward-auth/"), "{diagnostic}");
+            assert!(diagnostic.contains(replacement), "{diagnostic}");
+        }
+    }
 }
 
 #[test]
@@ -840,17 +821,11 @@ fn the_key_determines_the_type_of_a_variable() {
         ("RATELIMITD_CLUSTER_ZONE", "1"),
         ("RATELIMITD_HTTP_TOKEN_NAME", "[\"a\", 1]"),
         ("RATELIMITD_LOG_LEVEL", "info,quinn=warn"),
-        (
-            "RATELIMITD_HTTP_KEY_FROM",
-            "header:x-api-key, client-address",
-        ),
-        ("RATELIMITD_HTTP_TRUSTED_PROXIES", "0"),
     ];
     let config = load_env(NodeFlags::default(), &variables).unwrap().value;
     assert_eq!(config.cluster.zone, "1");
     assert_eq!(config.http.token_name, "[\"a\", 1]");
     assert_eq!(config.log.level, "info,quinn=warn");
-    assert_eq!(config.http.key_from.len(), 2);
     for (text, expected) in [
         ("", &[][..]),
         ("[::1]:1", &["[::1]:1"]),

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ratelimit_core::types::{KeyFrom, MAX_NAME_BYTES};
+use ratelimit_core::types::MAX_NAME_BYTES;
 use serde::de::{Deserialize, Deserializer, Error, Visitor};
 use strum::VariantArray;
 
@@ -142,46 +142,6 @@ pub(super) fn token_name<'de, D: Deserializer<'de>, T: From<String>>(de: D) -> R
         )));
     }
     Ok(name.into())
-}
-
-/// Deserializes `"request"`, one source, or a list of sources.
-pub(super) fn key_from<'de, D: Deserializer<'de>>(de: D) -> Result<Vec<KeyFrom>, D::Error> {
-    #[derive(serde::Deserialize)]
-    #[serde(untagged)]
-    enum Sources {
-        One(String),
-        List(Vec<String>),
-    }
-
-    let sources = match Sources::deserialize(de) {
-        Ok(Sources::One(text)) if text == "request" => Some(Vec::new()),
-        Ok(Sources::One(text)) => parse_key_source(&text).map(|source| vec![source]),
-        Ok(Sources::List(texts)) => texts.iter().map(|text| parse_key_source(text)).collect(),
-        Err(_) => None,
-    };
-    sources.ok_or_else(|| {
-        Error::custom(
-            "expected \"request\", or one or a list of \"client-address\", \"forwarded\", \
-             \"header:NAME\" and \"address:NAME\"",
-        )
-    })
-}
-
-/// Parses one source of `key_from`, such as `header:x-api-key`.
-pub fn parse_key_source(text: &str) -> Option<KeyFrom> {
-    let header = |name: &str| is_header_name(name.trim()).then(|| name.trim().to_ascii_lowercase());
-    match text.split_once(':') {
-        Some(("header", name)) => header(name).map(KeyFrom::Header),
-        Some(("address", name)) => header(name).map(KeyFrom::AddressHeader),
-        None if text == "client-address" => Some(KeyFrom::ClientAddress),
-        None if text == "forwarded" => Some(KeyFrom::Forwarded),
-        _ => None,
-    }
-}
-
-fn is_header_name(name: &str) -> bool {
-    let is_token_char = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
-    (1..=64).contains(&name.len()) && name.bytes().all(is_token_char)
 }
 
 /// Deserializes a string. Unlike serde's own error, this one never quotes the value.

@@ -4,21 +4,6 @@ use std::fmt;
 
 use strum::{IntoStaticStr, VariantArray};
 
-/// A source for the key of an HTTP request that does not specify one. Header names are lowercase.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum KeyFrom {
-    /// `"header:NAME"`: the value of this header, or its hash if it is too long for a key. Of an
-    /// authorization, only the credential counts.
-    Header(String),
-    /// `"address:NAME"`: the IP address that a proxy has written into this header.
-    AddressHeader(String),
-    /// `"client-address"`: the IP address that the outermost trusted proxy has appended to
-    /// `X-Forwarded-For`. Without trusted proxies, the address of the connection.
-    ClientAddress,
-    /// `"forwarded"`: like [`Self::ClientAddress`], but from `Forwarded` (RFC 7239).
-    Forwarded,
-}
-
 /// What a bearer token permits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]

@@ -46,7 +46,7 @@ pub use escape::{
 pub use grant::{Grant, GrantedPermits, RefundTag, ReservationId};
 pub use hash::{RawKeyHash, StateId, policy_tag};
 pub use header_style::HeaderStyle;
-pub use http::{BearerToken, InvalidToken, KeyFrom, TokenRole};
+pub use http::{BearerToken, InvalidToken, TokenRole};
 pub use human_duration::HumanDuration;
 pub use key::{KeyError, MAX_KEY_BYTES, validate_key};
 pub use key_hash::{BY_HASH, KeyHash, KeyHashError};

@@ -1,4 +1,4 @@
-//! Derives the key of a request that does not specify one (the `key_from` setting).
+//! Derives the key of a proxy's check from its client's request, as `key_from` in the URL says.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -6,13 +6,15 @@ use std::net::IpAddr;
 use http::header::FORWARDED;
 use http::{HeaderMap, HeaderName, StatusCode};
 use ratelimit_core::policy::address::parse_address;
-use ratelimit_core::types::{KeyFrom, header_key, names_credential};
+use ratelimit_core::types::{header_key, names_credential};
 
 use super::problem::{ApiError, Problem};
 use super::request::{HeaderLookup as _, bad_request};
 use crate::frontend::long_key::{escape_invalid_utf8, shorten};
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+
+const MAX_HEADER_NAME_BYTES: usize = 64;
 
 /// Starts a key of the form `header:NAME:VALUE`.
 const QUALIFIED_PREFIX: &str = "header:";
@@ -25,61 +27,66 @@ pub(super) struct CheckKey<'a> {
     pub(super) is_credential: bool,
 }
 
-impl<'a> CheckKey<'a> {
-    /// A key that the caller has named, or an address.
-    pub(super) const fn plain(text: Cow<'a, str>) -> Self {
-        Self {
-            text,
-            is_credential: false,
+/// One source of a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum KeyFrom {
+    /// `header:NAME`: the value of this header, or its hash if it is too long for a key. Of an
+    /// authorization, only the credential counts.
+    Header(HeaderName),
+    /// `address:NAME`: the IP address that a proxy has written into this header.
+    AddressHeader(HeaderName),
+    /// `client-address`: the IP address that the outermost trusted proxy has appended to
+    /// `X-Forwarded-For`. Without trusted proxies, the address of the connection.
+    ClientAddress,
+    /// `forwarded`: like [`Self::ClientAddress`], but from `Forwarded` (RFC 7239).
+    Forwarded,
+}
+
+impl KeyFrom {
+    /// Parses a source such as `header:x-api-key`.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        match text.split_once(':') {
+            Some(("header", name)) => parse_header_name(name).map(Self::Header),
+            Some(("address", name)) => parse_header_name(name).map(Self::AddressHeader),
+            None if text == "client-address" => Some(Self::ClientAddress),
+            None if text == "forwarded" => Some(Self::Forwarded),
+            _ => None,
+        }
+    }
+
+    fn header_name(&self) -> &str {
+        match self {
+            Self::Header(name) | Self::AddressHeader(name) => name.as_str(),
+            Self::ClientAddress => "x-forwarded-for",
+            Self::Forwarded => "forwarded",
         }
     }
 }
 
+fn parse_header_name(text: &str) -> Option<HeaderName> {
+    let name = HeaderName::try_from(text.trim()).ok()?;
+    (name.as_str().len() <= MAX_HEADER_NAME_BYTES).then_some(name)
+}
+
 /// Takes the key from the first source that a request has.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(super) struct KeySource {
-    sources: Vec<KeyOrigin>,
+    sources: Vec<KeyFrom>,
     trusted_proxies: usize,
     deny_status: StatusCode,
 }
 
-#[derive(Debug, Clone)]
-enum KeyOrigin {
-    Header(HeaderName),
-    AddressHeader(HeaderName),
-    Peer,
-    XForwardedFor,
-    Forwarded,
-}
-
 impl KeySource {
-    /// # Errors
-    /// Returns a header name that is invalid.
-    pub(super) fn new(
-        key_from: &[KeyFrom],
+    pub(super) const fn new(
+        sources: Vec<KeyFrom>,
         trusted_proxies: usize,
         deny_status: StatusCode,
-    ) -> Result<Self, String> {
-        let header = |name: &String| HeaderName::try_from(name).map_err(|_| name.clone());
-        let sources = key_from.iter().map(|source| match source {
-            KeyFrom::Header(name) => header(name).map(KeyOrigin::Header),
-            KeyFrom::AddressHeader(name) => header(name).map(KeyOrigin::AddressHeader),
-            KeyFrom::ClientAddress | KeyFrom::Forwarded if trusted_proxies == 0 => {
-                Ok(KeyOrigin::Peer)
-            }
-            KeyFrom::ClientAddress => Ok(KeyOrigin::XForwardedFor),
-            KeyFrom::Forwarded => Ok(KeyOrigin::Forwarded),
-        });
-        Ok(Self {
-            sources: sources.collect::<Result<_, _>>()?,
+    ) -> Self {
+        Self {
+            sources,
             trusted_proxies,
             deny_status,
-        })
-    }
-
-    /// Whether every request must specify its key.
-    pub(super) const fn is_empty(&self) -> bool {
-        self.sources.is_empty()
+        }
     }
 
     /// An ambiguous credential is taken as it is if the check's policy `is_shadow`, which must deny
@@ -95,7 +102,7 @@ impl KeySource {
     ) -> Result<CheckKey<'a>, ApiError> {
         for (index, source) in self.sources.iter().enumerate() {
             let address = match source {
-                KeyOrigin::Header(name) => {
+                KeyFrom::Header(name) => {
                     let value = header_value(headers, name, &is_shadow);
                     let Some(value) = value.map_err(|error| self.blame_client(error))? else {
                         continue;
@@ -105,20 +112,25 @@ impl KeySource {
                         is_credential: names_credential(name.as_str()),
                     });
                 }
-                KeyOrigin::AddressHeader(name) => last_entry(headers, name, 1, parse_address)?,
-                KeyOrigin::Peer => Some(remote),
-                KeyOrigin::XForwardedFor => last_entry(
+                KeyFrom::AddressHeader(name) => last_entry(headers, name, 1, parse_address)?,
+                KeyFrom::ClientAddress | KeyFrom::Forwarded if self.trusted_proxies == 0 => {
+                    Some(remote)
+                }
+                KeyFrom::ClientAddress => last_entry(
                     headers,
                     &X_FORWARDED_FOR,
                     self.trusted_proxies,
                     parse_address,
                 )?,
-                KeyOrigin::Forwarded => {
+                KeyFrom::Forwarded => {
                     last_entry(headers, &FORWARDED, self.trusted_proxies, parse_forwarded)?
                 }
             };
             if let Some(address) = address {
-                return Ok(CheckKey::plain(address.to_canonical().to_string().into()));
+                return Ok(CheckKey {
+                    text: address.to_canonical().to_string().into(),
+                    is_credential: false,
+                });
             }
         }
         Err(self.missing_key())
@@ -150,23 +162,14 @@ impl KeySource {
     }
 
     fn missing_key(&self) -> ApiError {
-        let names = self.sources.iter().filter_map(|source| match source {
-            KeyOrigin::Header(name) | KeyOrigin::AddressHeader(name) => Some(name.as_str()),
-            KeyOrigin::XForwardedFor => Some("x-forwarded-for"),
-            KeyOrigin::Forwarded => Some("forwarded"),
-            KeyOrigin::Peer => None,
-        });
-        let names = names.collect::<Vec<_>>().join(" or ");
+        let names: Vec<_> = self.sources.iter().map(KeyFrom::header_name).collect();
+        let names = names.join(" or ");
         let error = Problem::KeyEmpty.with_detail(format!("missing key header {names}"));
 
         // A missing key header is the client's fault. A missing address header is the proxy's.
         match self.sources.last() {
-            Some(KeyOrigin::Header(_)) => self.blame_client(error),
-            Some(_) => error,
-            None => Problem::KeyEmpty.with_detail(
-                "missing key; pass `key` in the query or the body, or set key_from in [http] of \
-                 node.toml",
-            ),
+            Some(KeyFrom::Header(_)) => self.blame_client(error),
+            _ => error,
         }
     }
 
@@ -284,8 +287,12 @@ mod tests {
 
     const PEER: &str = "10.0.0.1";
 
-    fn header(name: &str) -> KeyFrom {
-        KeyFrom::Header(name.to_owned())
+    fn header(name: &'static str) -> KeyFrom {
+        KeyFrom::Header(HeaderName::from_static(name))
+    }
+
+    fn real_ip() -> KeyFrom {
+        KeyFrom::AddressHeader(HeaderName::from_static("x-real-ip"))
     }
 
     fn extract(
@@ -293,7 +300,7 @@ mod tests {
         trusted_proxies: usize,
         headers: &[(&'static str, impl AsRef<[u8]>)],
     ) -> Result<String, Problem> {
-        let source = KeySource::new(key_from, trusted_proxies, StatusCode::FORBIDDEN).unwrap();
+        let source = KeySource::new(key_from.to_vec(), trusted_proxies, StatusCode::FORBIDDEN);
         let mut map = HeaderMap::new();
         for (name, value) in headers {
             let value = value.as_ref();
@@ -316,6 +323,25 @@ mod tests {
             let key = extract(std::slice::from_ref(source), trusted_proxies, &headers);
             let expected = expected.map(String::from);
             assert_eq!(key, expected, "{trusted_proxies} {values:?}");
+        }
+    }
+
+    #[test]
+    fn a_source_is_a_keyword_or_names_a_header() {
+        let too_long = format!("header:{}", "a".repeat(MAX_HEADER_NAME_BYTES + 1));
+        for (text, expected) in [
+            ("client-address", Some(KeyFrom::ClientAddress)),
+            ("forwarded", Some(KeyFrom::Forwarded)),
+            ("header:X-Api-Key", Some(header("x-api-key"))),
+            ("header: x-api-key", Some(header("x-api-key"))),
+            ("address:X-Real-IP", Some(real_ip())),
+            ("header:", None),
+            ("header:a b", None),
+            (too_long.as_str(), None),
+            ("x-api-key", None),
+            ("request", None),
+        ] {
+            assert_eq!(KeyFrom::parse(text), expected, "{text}");
         }
     }
 
@@ -391,10 +417,6 @@ mod tests {
             let key = extract(&[header("x-api-key")], 0, &headers);
             assert_eq!(key, expected.map(str::to_owned), "{values:?}");
         }
-        assert_eq!(
-            extract(&[], 0, &[("x-api-key", "k")]),
-            Err(Problem::KeyEmpty)
-        );
     }
 
     #[test]
@@ -413,7 +435,7 @@ mod tests {
         let sources = [
             header("x-api-key"),
             header("x-user"),
-            KeyFrom::AddressHeader("x-real-ip".into()),
+            real_ip(),
             KeyFrom::ClientAddress,
         ];
         #[rustfmt::skip]

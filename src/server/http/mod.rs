@@ -39,11 +39,10 @@ use axum::extract::Request;
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
-use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use ratelimit_client::ClientBuilder;
 use ratelimit_cluster::audit::Protocol;
-use ratelimit_core::types::{HeaderStyle, KeyFrom};
+use ratelimit_core::types::HeaderStyle;
 use ratelimit_transport::tls::web::WebTls;
 use tokio::net::TcpStream;
 
@@ -54,7 +53,6 @@ pub(crate) use self::dev::ResetResponse;
 use self::expiry::ConnectionExpiry;
 pub(crate) use self::health::isolated;
 use self::health::{Readiness, StatusProbe};
-use self::key_source::KeySource;
 use self::metrics::MetricsEndpoint;
 pub(crate) use self::not_ready::serve_not_ready;
 use self::problem::{ApiError, HttpCounters, Problem};
@@ -96,12 +94,6 @@ const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\n\
 pub(crate) struct HttpSettings {
     /// Which rate limit headers to send.
     pub(crate) headers: HeaderStyle,
-    /// The status code of a denied single check.
-    pub(crate) deny_status: u16,
-    /// Where to find the key if the request has no `key` parameter.
-    pub(crate) key_from: Vec<KeyFrom>,
-    /// The number of proxies in front of the node whose forwarding headers are trusted.
-    pub(crate) trusted_proxies: usize,
     pub(crate) auth: Authenticator,
     /// The timeout of a request without `timeout_ms`.
     pub(crate) timeout: Duration,
@@ -117,20 +109,11 @@ pub(crate) struct HttpSettings {
     pub(crate) supervisor: Option<SocketAddr>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum InvalidHttpSettings {
-    #[error("deny_status {status} is not an error status; use one from 400 to 599")]
-    DenyStatus { status: u16 },
-    #[error("`{name}` is not a valid header name")]
-    Header { name: String },
-}
-
 /// Serves all connections of the HTTP listener.
 #[derive(Debug)]
 pub(crate) struct HttpFrontend {
     limits: HttpLimits,
     renderer: ResponseRenderer,
-    key_source: KeySource,
     auth: Authenticator,
     default_timeout: Duration,
     max_connection_age: Option<Duration>,
@@ -150,25 +133,14 @@ struct Services {
 }
 
 impl HttpFrontend {
-    pub(crate) fn new(settings: &HttpSettings) -> Result<Self, InvalidHttpSettings> {
+    pub(crate) fn new(settings: &HttpSettings) -> Self {
         Self::with_limits(settings, HttpLimits::default())
     }
 
-    fn with_limits(
-        settings: &HttpSettings,
-        limits: HttpLimits,
-    ) -> Result<Self, InvalidHttpSettings> {
-        let status = settings.deny_status;
-        let deny_status = StatusCode::from_u16(status)
-            .ok()
-            .filter(|status| status.is_client_error() || status.is_server_error())
-            .ok_or(InvalidHttpSettings::DenyStatus { status })?;
-        let key_source = KeySource::new(&settings.key_from, settings.trusted_proxies, deny_status)
-            .map_err(|name| InvalidHttpSettings::Header { name })?;
-        Ok(Self {
+    fn with_limits(settings: &HttpSettings, limits: HttpLimits) -> Self {
+        Self {
             limits,
-            renderer: ResponseRenderer::new(settings.headers, deny_status),
-            key_source,
+            renderer: ResponseRenderer::new(settings.headers),
             auth: settings.auth.clone(),
             default_timeout: settings.timeout.min(MAX_TIMEOUT),
             max_connection_age: settings.max_connection_age,
@@ -181,7 +153,7 @@ impl HttpFrontend {
             supervisor: settings.supervisor,
             counters: Arc::default(),
             services: OnceLock::new(),
-        })
+        }
     }
 
     /// Makes the periodic readiness probe run on the current runtime, which should not be one that a
@@ -199,8 +171,7 @@ impl HttpFrontend {
                 mut table,
                 document,
             } = routes;
-            let key_required = self.key_source.is_empty();
-            let document = openapi::finish(document, self.renderer.deny_status(), key_required);
+            let document = openapi::finish(document);
             table.insert(openapi::PATH.to_owned(), openapi::route(&document));
 
             let (main, probes) = self.split_routes(table);
@@ -261,7 +232,6 @@ impl HttpFrontend {
         Arc::new(RestApi::new(
             dispatcher.for_frontend(Frontend::Http),
             self.renderer,
-            self.key_source.clone(),
             self.auth.clone(),
             self.default_timeout,
             &self.limits,

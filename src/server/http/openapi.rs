@@ -2,8 +2,8 @@
 
 use axum::body::Bytes;
 use axum::routing::get;
+use http::Method;
 use http::header::CONTENT_TYPE;
-use http::{Method, StatusCode};
 use ratelimit_core::policy::{LimitKind, MAX_LIMITS, OverrideLayer};
 use ratelimit_core::protocol::client::MAX_WAIT_MS;
 use ratelimit_core::types::MAX_KEY_BYTES;
@@ -64,8 +64,8 @@ pub(super) fn route(document: &Value) -> Route {
     Route::file(get(|| async { ([(CONTENT_TYPE, JSON)], json) }))
 }
 
-/// Completes the document of this node. `key_required` is set if the node has no `key_from`.
-pub(super) fn finish(mut document: Document, deny_status: StatusCode, key_required: bool) -> Value {
+/// Completes the document with what belongs to no route.
+pub(super) fn finish(mut document: Document) -> Value {
     document
         .operation(&Method::GET, PATH)
         .id("openapi")
@@ -88,25 +88,8 @@ pub(super) fn finish(mut document: Document, deny_status: StatusCode, key_requir
         .map(|problem| (problem.info().code, describe_problem(problem)))
         .collect();
 
-    // The rest depends on the node's settings.
-    if key_required {
-        require_key(&mut document);
-    }
-
-    for method in ["get", "head", "post"] {
-        let operation = &mut document["paths"]["/v1/check/{policy}"][method];
-        apply_deny_status(deny_status, &mut operation["responses"]);
-    }
+    require_key(&mut document);
     document
-}
-
-fn apply_deny_status(deny_status: StatusCode, responses: &mut Value) {
-    let responses = responses.as_object_mut().expect("an operation has them");
-    let denied = responses.remove("429").expect("a check can be denied");
-    responses
-        .entry(deny_status.as_str())
-        .and_modify(|error| error["description"] = json!("Denied, or an error"))
-        .or_insert(denied);
 }
 
 fn describe_problem(problem: Problem) -> Value {
@@ -335,10 +318,7 @@ fn query_parameter(param: Param, description: &str) -> Value {
 
 const fn param_description(param: Param) -> &'static str {
     match param {
-        Param::Key => {
-            "The key to limit: 1 to 256 bytes of UTF-8, percent-encoded. Optional if key_from \
-             is configured."
-        }
+        Param::Key => "The key to limit: 1 to 256 bytes of UTF-8, percent-encoded.",
         Param::KeyHash => "The hash of a secret key, as listings show it. Pass either this or key.",
         Param::Literal => "Accept a key whose text looks like a hash, and treat it as a text.",
         Param::Cost => "Permits to consume; 0 consumes nothing.",

@@ -29,21 +29,11 @@ pub(super) fn json(status: StatusCode, body: &impl Serialize) -> Response {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ResponseRenderer {
     header_style: HeaderStyle,
-    /// Only for single checks, which are what proxies send. Clients of the other endpoints can rely
-    /// on 429.
-    deny_status: StatusCode,
 }
 
 impl ResponseRenderer {
-    pub(super) const fn new(header_style: HeaderStyle, deny_status: StatusCode) -> Self {
-        Self {
-            header_style,
-            deny_status,
-        }
-    }
-
-    pub(super) const fn deny_status(self) -> StatusCode {
-        self.deny_status
+    pub(super) const fn new(header_style: HeaderStyle) -> Self {
+        Self { header_style }
     }
 
     pub(super) fn check(self, view: DecisionView<'_, '_>) -> Response {
@@ -52,7 +42,7 @@ impl ResponseRenderer {
             json(StatusCode::OK, &view.body())
         } else {
             let (error, body) = denial(views.clone(), view.decision.retry_after_ms, view.body());
-            error.with_status(self.deny_status).into_response_with(body)
+            error.into_response_with(body)
         };
         self.add_headers(views, response)
     }

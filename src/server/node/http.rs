@@ -35,9 +35,6 @@ impl HttpHandle {
         }
         let settings = HttpSettings {
             headers: config.headers,
-            deny_status: config.deny_status,
-            key_from: config.key_from.clone(),
-            trusted_proxies: config.trusted_proxies,
             auth: tokens.authenticator(),
             timeout: config.timeout,
             max_connection_age: config.max_connection_age,
@@ -47,9 +44,7 @@ impl HttpHandle {
             supervisor: options.supervisor,
         };
 
-        let frontend =
-            HttpFrontend::new(&settings).map_err(|error| StartError::Http(error.into()))?;
-        let frontend = Arc::new(frontend);
+        let frontend = Arc::new(HttpFrontend::new(&settings));
         let probes = Arc::new(ProbeFrontend(Arc::clone(&frontend)));
         let address = config.listen.map(|at| listeners.bind(at, &frontend));
         let probe_address = config.probe_listen.map(|at| listeners.bind(at, &probes));

@@ -15,7 +15,6 @@ use ratelimit_core::protocol::admin::SettingDigest;
 use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::text;
-use ratelimit_core::types::KeyFrom;
 use ratelimit_transport::secret_file;
 
 use super::access_state::AccessState;
@@ -39,8 +38,6 @@ pub(crate) struct Tokens {
     /// Whether strangers can reach a listener, which `insecure` has not opened to them. Only
     /// `allow_anonymous` then spares them a token.
     is_exposed: bool,
-    /// If so, a client token would become the key of all requests that carry it.
-    is_key_from_authorization: bool,
 }
 
 #[derive(Debug, Default)]
@@ -76,7 +73,6 @@ impl Tokens {
 
         let authenticator = Authenticator::default();
         loaded.apply_to(&authenticator);
-        let authorization = KeyFrom::Header("authorization".to_owned());
         Ok(Self {
             authenticator,
             digest: TrackedDigest::new(&loaded.digest_entries()),
@@ -84,7 +80,6 @@ impl Tokens {
             data_dir: data_dir.map(Path::to_owned),
             are_used,
             is_exposed,
-            is_key_from_authorization: http.key_from.contains(&authorization),
         })
     }
 
@@ -112,9 +107,6 @@ impl Tokens {
             return Ok(false);
         }
         self.revoke_deleted();
-        if http.has_token(TokenRole::Client) && self.is_key_from_authorization {
-            return Err(TokenError::KeyFromAuthorization.into());
-        }
 
         let mut current = self.current.lock();
         let loaded = read_tokens(http, &current.state, self.is_exposed)?;
@@ -233,10 +225,6 @@ enum TokenError {
     Duplicate { path: String, other: String },
     #[error("the token in {path} is also its name; names are logged, so choose another")]
     NameIsSecret { path: String },
-    #[error(
-        "this node takes keys from `Authorization`, where a client token would go; change `key_from`, and restart it"
-    )]
-    KeyFromAuthorization,
     #[error("`policies` of token `{name}` is empty; remove the entry to revoke the token")]
     NoPolicies { name: String },
 }

@@ -63,6 +63,43 @@ fn every_error_is_reported_with_its_line() {
 }
 
 #[test]
+fn a_file_of_the_previous_release_is_valid_once_the_reported_lines_are_deleted() {
+    let dir = TempDir::new().unwrap();
+    let file = dir.path().join("node.toml");
+    let file = file.to_str().unwrap();
+    let validate = |lines: &[&str]| {
+        fs::write(file, lines.join("\n")).unwrap();
+        json_of(&ctl(&[
+            "config",
+            "validate",
+            file,
+            "--no-files",
+            "-o",
+            "json",
+        ]))
+    };
+    let mut lines = vec![
+        "[http]",
+        "headers = \"ietf\"",
+        "deny_status = 429",
+        "key_from = \"request\"",
+        "token_name = \"admin\"",
+    ];
+
+    let refused = validate(&lines);
+    assert_eq!(refused["valid"], false, "{refused}");
+    for diagnostic in refused["diagnostics"].as_array().unwrap().iter().rev() {
+        let hint = diagnostic["hint"].as_str().unwrap();
+        assert!(hint.contains("just delete it"), "{hint}");
+        let line = diagnostic["line"].as_u64().unwrap();
+        lines.remove(usize::try_from(line).unwrap() - 1);
+    }
+    assert_eq!(lines.len(), 3, "{refused}");
+    let accepted = validate(&lines);
+    assert_eq!(accepted["valid"], true, "{accepted}");
+}
+
+#[test]
 fn a_file_without_any_policy_is_valid_with_a_warning() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("limits.toml");

@@ -35,6 +35,10 @@ block_for = "1hour"
 store_keys = true
 "#;
 
+/// What the proxy calls.
+const PROXY_CHECK: &str =
+    "/v1/forward-auth/policy=api&key_from=header:x-client-authorization,client-address";
+
 /// Part of the notice in `status` about keys that were stored as text.
 const EXPOSED: &str = "earlier logs, exports and backups have them";
 
@@ -67,8 +71,6 @@ impl Deployment {
             [http]
             listen = '127.0.0.1:0'
             timeout = '1min'
-            key_from = ['header:x-client-authorization', 'client-address']
-            trusted_proxies = 1
             tokens = [
                 {{ file = '{path}/admin', role = 'admin' }},
                 {{ file = '{path}/client', role = 'client' }},
@@ -86,7 +88,7 @@ impl Deployment {
     fn check(&self, credential: &str) -> u16 {
         let proxy = format!("Authorization: Bearer {CLIENT_TOKEN}");
         let user = format!("X-Client-Authorization: Bearer {credential}");
-        get(self.cluster.http(0), "/v1/check/api", &[&proxy, &user]).status
+        get(self.cluster.http(0), PROXY_CHECK, &[&proxy, &user]).status
     }
 
     /// Sends an Envoy request whose only entry is `authorization`, and returns the status.
@@ -97,29 +99,19 @@ impl Deployment {
             .status
     }
 
-    /// Sends a request as the proxy of a client at `address` does, and returns the status.
-    fn proxy(
-        &self,
-        node: usize,
-        start: &str,
-        body: &str,
-        address: &str,
-        authorization: &str,
-    ) -> u16 {
-        let headers = [
-            &format!("Authorization: Bearer {CLIENT_TOKEN}"),
-            &format!("X-Forwarded-For: {address}"),
-            &format!("X-Client-Authorization: {authorization}"),
-            "Content-Type: application/json",
-        ];
-        send(self.cluster.http(node), start, &headers, body).status
+    /// Calls `path` as the proxy of a client at `address` does, and returns the status.
+    fn proxy(&self, node: usize, path: &str, address: &str, authorization: &str) -> u16 {
+        let proxy = format!("Authorization: Bearer {CLIENT_TOKEN}");
+        let address = format!("X-Forwarded-For: {address}");
+        let user = format!("X-Client-Authorization: {authorization}");
+        get(self.cluster.http(node), path, &[&proxy, &address, &user]).status
     }
 
     /// Like [`Self::check`], for a client without a credential.
     fn check_from(&self, address: &str) -> u16 {
         let proxy = format!("Authorization: Bearer {CLIENT_TOKEN}");
         let user = format!("X-Forwarded-For: {address}");
-        get(self.cluster.http(0), "/v1/check/api", &[&proxy, &user]).status
+        get(self.cluster.http(0), PROXY_CHECK, &[&proxy, &user]).status
     }
 
     #[track_caller]
@@ -560,24 +552,21 @@ async fn a_limit_from_envoy_keeps_the_secrets_of_its_rule() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
 async fn a_credential_from_a_header_is_secret_by_default_at_its_owner_too() {
-    let mut test = Deployment::start(3, &format!("{API}[policy.users]\nlimit = '1/hour'")).await;
-    let checks = r#"{"checks": [{"policy": "api"}]}"#;
-    let batch = format!(r#"{{"requests": [{checks}]}}"#);
+    let others = "[policy.users]\nlimit = '1/hour'\n[policy.addresses]\nlimit = '1000/hour'";
+    let mut test = Deployment::start(3, &format!("{API}{others}")).await;
     let ways = [
-        ("GET /v1/check/api", ""),
-        ("GET /v1/check/api?wait_ms=1", ""),
-        ("POST /v1/check", checks),
-        ("POST /v1/batch", &batch),
-        ("POST /v1/reservations", checks),
-        ("POST /v1/charge", checks),
+        "",
+        "&wait_ms=1",
+        "&policy=addresses&key_from=client-address",
     ];
     // Two of the nodes have to forward each key.
-    for (way, (start, body)) in ways.into_iter().enumerate() {
+    for (way, appended) in ways.into_iter().enumerate() {
+        let path = format!("{PROXY_CHECK}{appended}");
         for node in 0..3 {
             let authorization = format!("Bearer {MARK}-{way}-{node}");
             for _ in 0..5 {
-                let status = test.proxy(node, start, body, "192.0.2.1", &authorization);
-                assert!([200, 201, 429].contains(&status), "{start}: {status}");
+                let status = test.proxy(node, &path, "192.0.2.1", &authorization);
+                assert!([200, 429].contains(&status), "{path}: {status}");
             }
         }
     }
@@ -757,7 +746,7 @@ async fn a_scheme_without_a_credential_counts_as_no_header() {
         ("192.0.2.2", "Bearer"),
         ("192.0.2.3", "basic"),
     ] {
-        let check = || test.proxy(0, "GET /v1/check/api", "", address, scheme);
+        let check = || test.proxy(0, PROXY_CHECK, address, scheme);
         assert_eq!([(); 5].map(|()| check()), LIMITED, "{address}");
         assert_eq!(test.check_from(address), 429);
     }
@@ -776,7 +765,7 @@ async fn only_an_enforced_policy_refuses_an_ambiguous_credential() {
         ] {
             for _ in 0..3 {
                 assert_eq!(test.check_by_envoy(&value), by_envoy, "{value}");
-                let status = test.proxy(0, "GET /v1/check/api", "", "192.0.2.1", &value);
+                let status = test.proxy(0, PROXY_CHECK, "192.0.2.1", &value);
                 assert_eq!(status, by_proxy, "{value}");
             }
         }

@@ -20,8 +20,8 @@ use crate::http::routes::Routes;
 async fn charge(request: ApiRequest, body: Body) -> ApiResult {
     let timeout = request.timeout()?;
     let body = request.read_json(body).await?;
-    let ChargeRequestBody { mut checks } = parse_json(body.bytes())?;
-    let checks = validate_charges(&request, &mut checks)?;
+    let ChargeRequestBody { checks } = parse_json(body.bytes())?;
+    let checks = validate_charges(&request, &checks)?;
 
     let dispatcher = Arc::new(request.dispatcher.clone());
     let decisions = charge_each(dispatcher, &checks, timeout).await?;

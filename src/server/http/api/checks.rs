@@ -19,7 +19,6 @@ use crate::http::bodies::{
     SingleCheckBody, WellFormedBatch,
 };
 use crate::http::json::{DecisionBody, DecisionsBody};
-use crate::http::key_source::CheckKey;
 use crate::http::openapi::{
     ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation as _, key_parameter,
 };
@@ -143,17 +142,14 @@ async fn decide_one(request: ApiRequest, method: Method, body: Body, mode: Check
     }
     let timeout = api.timeout(&params);
     let target_policy = policy_ref(&policy, params.inline_limits()?);
-    let key = match params.key {
-        Some(key) => CheckKey::plain(key),
-        None => request.default_key(&target_policy)?,
-    };
+    let key = params.key.ok_or_else(missing_key)?;
     let check = CheckRequest {
         target: PolicyKey {
             policy: target_policy,
-            key: &key.text,
+            key: &key,
         },
         cost: params.cost.unwrap_or(DEFAULT_COST),
-        is_credential: key.is_credential,
+        is_credential: false,
         needs_receipt: false,
     };
 
@@ -184,14 +180,14 @@ async fn check_all(request: ApiRequest, body: Body) -> ApiResult {
     let timeout = api.timeout(&query);
     let body = request.read_json(body).await?;
     let ChecksBody {
-        mut checks,
+        checks,
         reservation_id,
         wait_ms,
         waited_ms,
     } = parse_json(body.bytes())?;
     let reservation_id = reservation_id.as_deref();
     validate_id("reservation_id", reservation_id)?;
-    let valid = ValidChecks::new(&request, &mut checks)?;
+    let valid = ValidChecks::new(&request, &checks)?;
     if let Some(wait) = WaitParams::merge(&query, wait_ms, waited_ms)? {
         if reservation_id.is_some() {
             return Err(bad_request(
@@ -217,12 +213,12 @@ async fn batch(request: ApiRequest, body: Body) -> ApiResult {
     let timeout = request.timeout()?;
     require_json(&request.headers)?;
     let body = request.read(body, api.limits.max_bulk_body_bytes).await?;
-    let mut requests = parse_batch(body.bytes())?;
+    let requests = parse_batch(body.bytes())?;
 
     // For each request, where its checks are in `valid` and its reservation id, or its error.
     let mut ranges = Vec::with_capacity(requests.len());
     let mut valid = ValidChecks::with_capacity(requests.len());
-    for parsed in &mut requests {
+    for parsed in &requests {
         ranges.push(match parsed {
             Ok(ChecksBody {
                 checks,
@@ -294,10 +290,7 @@ pub(super) struct ValidChecks<'a> {
 
 impl<'a> ValidChecks<'a> {
     /// Validates the checks of one request.
-    pub(super) fn new<'body>(
-        request: &'body ApiRequest,
-        checks: &'a mut [CheckBody<'body>],
-    ) -> Result<Self, ApiError> {
+    pub(super) fn new(request: &ApiRequest, checks: &'a [CheckBody<'_>]) -> Result<Self, ApiError> {
         let mut valid = Self::with_capacity(checks.len());
         valid.append(request, checks)?;
         Ok(valid)
@@ -310,14 +303,14 @@ impl<'a> ValidChecks<'a> {
     }
 
     /// Adds all checks of one request and returns their positions, or adds none.
-    fn append<'body>(
+    fn append(
         &mut self,
-        request: &'body ApiRequest,
-        checks: &'a mut [CheckBody<'body>],
+        request: &ApiRequest,
+        checks: &'a [CheckBody<'_>],
     ) -> Result<Range<usize>, ApiError> {
         check_count("checks", checks.len(), MAX_ATOMIC_CHECKS)?;
         let start = self.checks.len();
-        for (index, check) in checks.iter_mut().enumerate() {
+        for (index, check) in checks.iter().enumerate() {
             match validate(request, check) {
                 Ok(check) => self.checks.push(check),
                 Err(error) => {
@@ -331,9 +324,9 @@ impl<'a> ValidChecks<'a> {
 }
 
 /// Validates the checks of a charge, for which no cost is too high.
-pub(super) fn validate_charges<'a, 'body>(
-    request: &'body ApiRequest,
-    checks: &'a mut [CheckBody<'body>],
+pub(super) fn validate_charges<'a>(
+    request: &ApiRequest,
+    checks: &'a [CheckBody<'_>],
 ) -> Result<Vec<CheckRequest<'a>>, ApiError> {
     check_count("checks", checks.len(), MAX_ATOMIC_CHECKS)?;
     let validate_charge = |check| -> Result<_, ApiError> {
@@ -343,15 +336,15 @@ pub(super) fn validate_charges<'a, 'body>(
         request.dispatcher.gate().validate(&free_check)?;
         Ok(charge)
     };
-    let results = checks.iter_mut().map(validate_charge).enumerate();
+    let results = checks.iter().map(validate_charge).enumerate();
     results
         .map(|(index, result)| result.map_err(|error| error.in_check(index)))
         .collect()
 }
 
-fn validate<'a, 'body>(
-    request: &'body ApiRequest,
-    check: &'a mut CheckBody<'body>,
+fn validate<'a>(
+    request: &ApiRequest,
+    check: &'a CheckBody<'_>,
 ) -> Result<CheckRequest<'a>, ApiError> {
     let check = authorized_request(request, check)?;
     request.dispatcher.gate().validate(&check)?;
@@ -360,9 +353,9 @@ fn validate<'a, 'body>(
 
 /// Turns a check that the caller may make into a request, which is not yet validated.
 #[inline]
-fn authorized_request<'a, 'body>(
-    request: &'body ApiRequest,
-    check: &'a mut CheckBody<'body>,
+fn authorized_request<'a>(
+    request: &ApiRequest,
+    check: &'a CheckBody<'_>,
 ) -> Result<CheckRequest<'a>, ApiError> {
     request.authorize_check(&check.policy, check.limit.is_some())?;
 
@@ -371,24 +364,20 @@ fn authorized_request<'a, 'body>(
         None => None,
     };
     let policy = policy_ref(&check.policy, inline);
-
-    // A derived key is stored in `check`, so that the result can borrow it like any other.
-    let (KeyField(key), is_credential) = match &mut check.key {
-        Some(key) => (key, false),
-        missing => {
-            let derived = request.default_key(&policy)?;
-            (
-                missing.insert(KeyField(derived.text)),
-                derived.is_credential,
-            )
-        }
-    };
+    let KeyField(key) = check.key.as_ref().ok_or_else(missing_key)?;
     Ok(CheckRequest {
         target: PolicyKey { policy, key },
         cost: check.cost.unwrap_or(DEFAULT_COST),
-        is_credential,
+        is_credential: false,
         needs_receipt: false,
     })
+}
+
+fn missing_key() -> ApiError {
+    Problem::KeyEmpty.with_detail(
+        "missing key; pass `key` in the query or the body, or call /v1/forward-auth to take it \
+         from a header or an address",
+    )
 }
 
 pub(super) fn check_count(name: &str, count: usize, max: usize) -> Result<(), ApiError> {
@@ -424,7 +413,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         ]);
     routes.add_head("/v1/check/{policy}");
 
-    let key = key_parameter("The key, unless it is in the body or key_from is configured.");
+    let key = key_parameter("The key, unless it is in the body.");
     routes
         .add(Method::POST, "/v1/check/{policy}", check, api)
         .id("checkByBody")

@@ -1,9 +1,8 @@
 //! `/v1/forward-auth/{settings}`: the check that a reverse proxy makes for a client's request.
 //!
-//! Each proxy brings its own settings, so none depends on those of the node. They are in one segment
-//! of the path, because proxies pass on their client's headers, and some append its path or its
-//! query. Everything after that segment is ignored, except that a setting which has slipped behind
-//! a `?` is refused.
+//! Each proxy brings its own settings. They are in one segment of the path, because proxies pass on
+//! their client's headers, and some append its path or its query. Everything after that segment is
+//! ignored, except that a setting which has slipped behind a `?` is refused.
 
 use std::borrow::Cow;
 use std::iter::zip;
@@ -13,16 +12,14 @@ use axum::body::Body;
 use axum::response::Response;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{Method, StatusCode};
-use ratelimit_config::parse_key_source;
 use ratelimit_core::api::MAX_ATOMIC_CHECKS;
 use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, PolicyRef};
-use ratelimit_core::types::KeyFrom;
 
 use super::waiter::{WaitParams, Waiter};
 use super::{ApiRequest, ApiResult, RestApi, atomic};
 use crate::http::bodies::DEFAULT_COST;
 use crate::http::json::DecisionsBody;
-use crate::http::key_source::{CheckKey, KeySource};
+use crate::http::key_source::{CheckKey, KeyFrom, KeySource};
 use crate::http::openapi::{ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{bad_request, decode_path, parse_u64, truncate};
@@ -103,13 +100,12 @@ impl<'a> Settings<'a> {
         // The caller is itself a proxy.
         let trusted_proxies = usize::from(trusted_proxies.unwrap_or(1));
         let deny_status = deny_status.unwrap_or(StatusCode::TOO_MANY_REQUESTS);
-        let limits = zip(policies, sources).map(|(policy, sources)| {
-            let key_source = KeySource::new(&sources, trusted_proxies, deny_status)
-                .map_err(|name| bad_request(format!("`{name}` is not a valid header name")))?;
-            Ok(Limit { policy, key_source })
+        let limits = zip(policies, sources).map(|(policy, sources)| Limit {
+            policy,
+            key_source: KeySource::new(sources, trusted_proxies, deny_status),
         });
         Ok(Self {
-            limits: limits.collect::<Result<_, ApiError>>()?,
+            limits: limits.collect(),
             wait: WaitParams::new(wait_ms, None)?,
             deny_status,
             retry_status,
@@ -139,7 +135,7 @@ fn settings_segment<'a>(path: &'a str, query: Option<&str>) -> Result<&'a str, A
 
 fn parse_sources(list: &str, requires_token: bool) -> Result<Vec<KeyFrom>, ApiError> {
     let parse = |text| {
-        let reason = match parse_key_source(text) {
+        let reason = match KeyFrom::parse(text) {
             Some(KeyFrom::Header(name)) if name == "authorization" && requires_token => {
                 "`Authorization` carries the proxy's token; have the proxy copy its client's \
                  header to another, and use header:x-client-authorization"
@@ -227,7 +223,11 @@ pub(super) async fn check(request: ApiRequest) -> ApiResult {
 
 fn find_key<'a>(request: &'a ApiRequest, limit: &Limit<'_>) -> Result<CheckKey<'a>, ApiError> {
     request.authorize_check(&limit.policy, false)?;
-    request.key_from(&limit.key_source, &PolicyRef::Named(&limit.policy))
+    let policy = PolicyRef::Named(&limit.policy);
+    let is_shadow = || request.dispatcher.policies(|it| it.is_enforced(&policy)) == Ok(false);
+    limit
+        .key_source
+        .extract(&request.headers, request.remote, is_shadow)
 }
 
 /// Retries must not multiply an overload.

@@ -34,7 +34,6 @@ use serde::de::DeserializeOwned;
 
 use super::bodies::MAX_ID_BYTES;
 use super::hang_up::WaitingFlag;
-use super::key_source::{CheckKey, KeySource};
 use super::problem::{ApiError, Problem};
 use super::request::{
     BodyReader, BufferedBody, HeaderLookup as _, HttpLimits, Param, QueryParams, bad_request,
@@ -55,7 +54,6 @@ type ApiResult = Result<Response, ApiError>;
 pub(super) struct RestApi {
     dispatcher: Dispatcher,
     renderer: ResponseRenderer,
-    key_source: KeySource,
     auth: Authenticator,
     default_timeout: Duration,
     limits: HttpLimits,
@@ -69,7 +67,6 @@ impl RestApi {
     pub(super) fn new(
         dispatcher: Dispatcher,
         renderer: ResponseRenderer,
-        key_source: KeySource,
         auth: Authenticator,
         default_timeout: Duration,
         limits: &HttpLimits,
@@ -79,7 +76,6 @@ impl RestApi {
         Self {
             dispatcher,
             renderer,
-            key_source,
             auth,
             default_timeout,
             limits: *limits,
@@ -159,20 +155,6 @@ impl ApiRequest {
     /// Returns the timeout of a request that has no other query parameters.
     fn timeout(&self) -> Result<Duration, ApiError> {
         Ok(self.api.timeout(&self.query(&[Param::TimeoutMs])?))
-    }
-
-    /// Returns the key for a check that does not name one.
-    fn default_key(&self, policy: &PolicyRef<'_>) -> Result<CheckKey<'_>, ApiError> {
-        self.key_from(&self.api.key_source, policy)
-    }
-
-    fn key_from(
-        &self,
-        source: &KeySource,
-        policy: &PolicyRef<'_>,
-    ) -> Result<CheckKey<'_>, ApiError> {
-        let is_shadow = || self.dispatcher.policies(|it| it.is_enforced(policy)) == Ok(false);
-        source.extract(&self.headers, self.remote, is_shadow)
     }
 
     async fn read(&self, body: Body, max_bytes: usize) -> Result<BufferedBody, ApiError> {

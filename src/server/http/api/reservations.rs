@@ -34,7 +34,7 @@ async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
     let timeout = api.timeout(&query);
     let body = request.read_json(body).await?;
     let ReserveBody {
-        mut checks,
+        checks,
         ttl_ms,
         id,
         wait_ms,
@@ -53,7 +53,7 @@ async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
     let id = id.map(|id| request.caller.scope_reservation_id(&id));
     let id = id.as_deref();
 
-    let ValidChecks { checks } = ValidChecks::new(&request, &mut checks)?;
+    let ValidChecks { checks } = ValidChecks::new(&request, &checks)?;
     if let Some(wait) = WaitParams::merge(&query, wait_ms, waited_ms)? {
         let waiter = Waiter::new(&request, &checks, wait, timeout)?;
         drop((request, body));

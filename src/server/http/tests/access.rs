@@ -112,14 +112,12 @@ impl TestNode {
             .await
     }
 
-    /// Returns the statuses of successive checks, each with one header.
-    async fn check_each(&self, headers: &[&str]) -> Vec<u16> {
+    /// Returns the statuses of a proxy's successive checks, one for each entry of `headers`.
+    async fn check_each(&self, key_from: &str, headers: &[&str]) -> Vec<u16> {
+        let start = format!("GET /v1/forward-auth/policy=search-eu&key_from={key_from}");
         let mut statuses = Vec::new();
         for header in headers {
-            let request = bodiless(
-                "GET /v1/check/search-eu",
-                &header.lines().collect::<Vec<_>>(),
-            );
+            let request = bodiless(&start, &header.lines().collect::<Vec<_>>());
             let mut connection = RawConnection::connect(self.address).await;
             statuses.push(connection.request(&request).await.status);
         }
@@ -299,22 +297,20 @@ async fn a_reload_replaces_all_tokens_or_none() {
 
 #[tokio::test]
 async fn a_long_header_value_is_counted_under_its_hash() {
-    let node =
-        TestNode::start(|http| http.key_from = vec![KeyFrom::Header("authorization".into())]);
+    let node = TestNode::start(|_| {});
+    let key_from = "header:authorization";
     for bytes in [600, 6000] {
         // The values differ only in their last byte.
         let [one, two] = [1, 2].map(|n| format!("Authorization: Bearer {n:0bytes$}"));
-        let statuses = node.check_each(&[&one, &one, &one, &two]).await;
+        let statuses = node.check_each(key_from, &[&one, &one, &one, &two]).await;
         assert_eq!(statuses, [200, 200, 429, 200]);
     }
 }
 
 #[tokio::test]
 async fn an_api_key_falls_back_to_the_forwarded_address_and_cannot_drain_it() {
-    let node = TestNode::start(|http| {
-        http.key_from = vec![KeyFrom::Header("x-api-key".into()), KeyFrom::Forwarded];
-        http.trusted_proxies = 1;
-    });
+    let node = TestNode::start(|_| {});
+    let key_from = "header:x-api-key,forwarded";
     for (address, forwarded) in [
         ("192.0.2.51", ["192.0.2.51"; 3]),
         (
@@ -329,18 +325,23 @@ async fn an_api_key_falls_back_to_the_forwarded_address_and_cannot_drain_it() {
         let [a, b, c] = forwarded.map(|node| format!("Forwarded: for={node}"));
         let forged = format!("X-Api-Key: {address}\n{a}");
         assert_eq!(
-            node.check_each(&[forged.as_str(); 3]).await,
+            node.check_each(key_from, &[forged.as_str(); 3]).await,
             [200, 200, 429]
         );
-        assert_eq!(node.check_each(&[&a, &b, &c]).await, [200, 200, 429]);
+        assert_eq!(
+            node.check_each(key_from, &[&a, &b, &c]).await,
+            [200, 200, 429]
+        );
     }
     // The override for the range applies to the address, and not to an API key that looks like it.
     assert_eq!(
-        node.check_each(&["Forwarded: for=198.51.100.7"; 2]).await,
+        node.check_each(key_from, &["Forwarded: for=198.51.100.7"; 2])
+            .await,
         [200, 429]
     );
     assert_eq!(
-        node.check_each(&["X-Api-Key: 198.51.100.7"; 2]).await,
+        node.check_each(key_from, &["X-Api-Key: 198.51.100.7"; 2])
+            .await,
         [200, 200]
     );
 }

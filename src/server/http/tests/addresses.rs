@@ -17,7 +17,6 @@ fn start(policies: &str) -> TestNode {
     let policies = PolicyFile::parse("limits.toml", policies).unwrap().value;
     let server = testing::Server::start_with(&policies, |options| {
         options.http.listen = Some(SocketAddr::from(([127, 0, 0, 1], 0)));
-        options.http.key_from = vec![KeyFrom::Header("cf-connecting-ip".into())];
         options.http.headers = HeaderStyle::Both;
         options.http.timeout = Duration::from_secs(60);
     });
@@ -28,9 +27,10 @@ fn start(policies: &str) -> TestNode {
     }
 }
 
-async fn check(node: &TestNode, key: &str) -> Reply {
-    let header = format!("CF-Connecting-IP: {key}");
-    node.send("GET /v1/check/api", &[&header]).await
+async fn check_by_header(node: &TestNode, address: &str) -> Reply {
+    let start = "GET /v1/forward-auth/policy=api&key_from=header:cf-connecting-ip";
+    let header = format!("CF-Connecting-IP: {address}");
+    node.send(start, &[&header]).await
 }
 
 #[tokio::test]
@@ -46,7 +46,7 @@ async fn addresses_in_a_header_are_grouped_by_the_configured_prefix() {
     ] {
         let node = start(&format!("{setting}{POLICIES}"));
         for (address, status) in addresses.into_iter().zip(expected) {
-            let reply = check(&node, address).await;
+            let reply = check_by_header(&node, address).await;
             assert_eq!(reply.status, status, "{address} {setting}");
         }
     }
@@ -83,7 +83,9 @@ async fn unlimited_and_blocked_keys_have_no_limits() {
         ("2001:db8:bad:1::1", 429, "blocked", Some("60"), true),
     ] {
         for _ in 0..3 {
-            let reply = check(&node, key).await;
+            let reply = node
+                .send(&format!("GET /v1/check/api?key={key}"), &[])
+                .await;
             assert_eq!(reply.status, status);
             assert_eq!(reply.header("retry-after"), retry_after);
             assert_eq!(reply.json()["source"], source);

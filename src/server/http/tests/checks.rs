@@ -15,6 +15,8 @@ use super::*;
 use crate::http::problem::{ApiError, Problem};
 use crate::http::response::{DecisionView, ResponseRenderer};
 
+const BY_API_KEY: &str = "GET /v1/forward-auth/policy=free&key_from=header:x-api-key";
+
 fn take_json(response: &mut axum::response::Response) -> Value {
     let body = std::mem::take(response.body_mut());
     let bytes = to_bytes(body, usize::MAX).now_or_never().unwrap();
@@ -55,7 +57,7 @@ async fn check_response_has_the_decision_and_headers() {
 #[test]
 fn headers_and_body_name_the_limit_that_decided() {
     let limits = "100/min, 100/hour".parse::<Limits>().unwrap();
-    let renderer = ResponseRenderer::new(HeaderStyle::Ietf, http::StatusCode::TOO_MANY_REQUESTS);
+    let renderer = ResponseRenderer::new(HeaderStyle::Ietf);
     for (window_ms, retry_after_ms, usage, retry, violated) in [
         (60_000, 0, "\"two:100/min\";r=0;t=5;a=0;w=5", None, None),
         (3_600_000, 0, "\"two:100/hour\";r=0;t=5;a=0;w=5", None, None),
@@ -146,43 +148,28 @@ async fn key_and_cost_come_from_the_query_or_the_body() {
 
 #[tokio::test]
 async fn invalid_key_header_is_rejected_with_a_custom_deny_status() {
+    let server = TestServer::start().await;
     for (deny_status, rejected) in [(429, 400), (403, 403), (401, 401)] {
-        let from_header = HttpSettings {
-            deny_status,
-            key_from: vec![KeyFrom::Header("x-api-key".into())],
-            ..settings()
-        };
-        let server = TestServer::with(&from_header, HttpLimits::default()).await;
+        let start = format!("{BY_API_KEY}&deny_status={deny_status}");
         for (headers, code) in [
             (&[][..], "key-empty"),
             (&["X-Api-Key: "], "key-empty"),
             (&["X-Api-Key: a", "X-Api-Key: b"], "bad-request"),
         ] {
-            let reply = server
-                .request(&bodiless("GET /v1/check/free", headers))
-                .await;
+            let reply = server.request(&bodiless(&start, headers)).await;
             assert_eq!((reply.status, reply.code().as_str()), (rejected, code));
         }
-        // Errors in the query are the proxy's own, and keep their status.
-        let reply = server
-            .request(&bodiless("GET /v1/check/free?kost=1", &[]))
-            .await;
+        // Errors in the URL are the proxy's own, and keep their status.
+        let misspelt = format!("{start}&kost=1");
+        let reply = server.request(&bodiless(&misspelt, &[])).await;
         assert_eq!(reply.status, 400);
     }
 }
 
 #[tokio::test]
 async fn headers_cannot_set_the_timeout() {
-    let from_header = vec![KeyFrom::Header("x-api-key".into())];
-    for (key_from, start) in [
-        (from_header, "GET /v1/check/free"),
-        (Vec::new(), "GET /v1/check/free?key=a"),
-    ] {
-        let settings = HttpSettings {
-            key_from,
-            ..settings()
-        };
-        let server = TestServer::with(&settings, HttpLimits::default()).await;
+    let server = TestServer::start().await;
+    for start in [BY_API_KEY, "GET /v1/check/free?key=a"] {
         for header in ["X-Timeout-Ms: 0", "X-Timeout-Ms: soon"] {
             let reply = server
                 .request(&bodiless(start, &["X-Api-Key: a", header]))
@@ -254,19 +241,17 @@ async fn head_request_is_counted_and_has_no_body() {
 }
 
 #[tokio::test]
-async fn settings_select_headers_status_and_key_source() {
-    let header = HttpSettings {
+async fn a_denial_without_rate_limit_headers_still_says_when_to_retry() {
+    let without_headers = HttpSettings {
         headers: HeaderStyle::None,
-        deny_status: 403,
-        key_from: vec![KeyFrom::Header("x-api-key".into())],
         ..settings()
     };
-    let server = TestServer::with(&header, HttpLimits::default()).await;
+    let server = TestServer::with(&without_headers, HttpLimits::default()).await;
     server.backend.script("deny", Script::Deny);
     let denied = server
-        .request(&bodiless("GET /v1/check/deny", &["X-Api-Key: abc"]))
+        .request(&bodiless("GET /v1/check/deny?key=abc", &[]))
         .await;
-    assert_eq!((denied.status, &denied.json()["limit"]), (403, &json!(3)));
+    assert_eq!(denied.status, 429);
     assert!(
         denied
             .headers
@@ -275,39 +260,21 @@ async fn settings_select_headers_status_and_key_source() {
         "{denied:?}"
     );
     assert_eq!(denied.header("retry-after"), Some("0"));
-    let atomic = r#"{"checks": [{"policy": "deny", "key": "a"}]}"#;
-    assert_eq!(server.post("/v1/check", atomic).await.status, 429);
-    let named = server
-        .request(&bodiless("GET /v1/check/free?key=ab", &["X-Api-Key: abc"]))
-        .await;
-    assert_eq!(named.json()["limit"], 2);
-    assert_eq!(
-        server
-            .request(&bodiless("GET /v1/check/free", &[]))
-            .await
-            .code(),
-        "key-empty"
-    );
+}
 
-    let address = HttpSettings {
-        key_from: vec![KeyFrom::ClientAddress],
-        ..settings()
-    };
-    let server = TestServer::with(&address, HttpLimits::default()).await;
-    let reply = server
-        .request(&bodiless(
-            "GET /v1/check/free",
-            &["X-Forwarded-For: 1.1.1.1"],
-        ))
-        .await;
-    let own = u64::try_from("127.0.0.1".len()).unwrap();
-    assert_eq!(reply.json()["limit"], own);
-    for bad in [200, 399, 600, 1000] {
-        let settings = HttpSettings {
-            deny_status: bad,
-            ..settings()
-        };
-        assert!(HttpFrontend::new(&settings).is_err(), "{bad}");
+#[tokio::test]
+async fn the_url_of_a_proxy_selects_the_source_of_the_key() {
+    let server = TestServer::start().await;
+    let headers = ["X-Api-Key: abc", "X-Forwarded-For: 192.0.2.100"];
+    for (source, key) in [
+        ("header:x-api-key", "abc"),
+        ("client-address", "192.0.2.100"),
+        ("client-address&trusted_proxies=0", "127.0.0.1"),
+    ] {
+        let start = format!("GET /v1/forward-auth/policy=free&key_from={source}");
+        let reply = server.request(&bodiless(&start, &headers)).await;
+        // The fake backend reports the length of the key as its limit.
+        assert_eq!(reply.json()["decisions"][0]["limit"], key.len(), "{source}");
     }
 }
 

@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use ratelimit_config::PolicyFile;
 use ratelimit_core::telemetry::HistogramSnapshot;
-use ratelimit_core::types::{BearerToken, HeaderStyle, KeyFrom, MonoTime, Role};
+use ratelimit_core::types::{BearerToken, HeaderStyle, MonoTime, Role};
 use ratelimit_engine::{CommitLatencies, DegradedCounts, PolicyMetrics, WaitMetrics};
 use ratelimit_transport::certs::CertificateAuthority;
 use serde_json::Value;
@@ -64,9 +64,6 @@ fn settings() -> HttpSettings {
     let issued = authority.issue(Role::Admin, "someone", &[]).unwrap();
     HttpSettings {
         headers: HeaderStyle::Both,
-        deny_status: 429,
-        key_from: Vec::new(),
-        trusted_proxies: 0,
         auth: admin_token_and([]),
         timeout: Duration::from_secs(30),
         max_connection_age: None,
@@ -145,7 +142,7 @@ impl TestServer {
         *backend.metrics.lock() = fixed_metrics();
         let dispatcher =
             Dispatcher::new(Arc::clone(&backend), server_limits, || MonoTime::from_ns(0));
-        let http = HttpFrontend::with_limits(settings, limits).unwrap();
+        let http = HttpFrontend::with_limits(settings, limits);
         let (address, running) = serve_on_loopback(&dispatcher, http).await;
         Self {
             backend,

@@ -15,15 +15,14 @@ fn routes() -> Routes {
         ServerLimits::default(),
         || MonoTime::from_ns(0),
     );
-    let frontend = HttpFrontend::new(&settings()).unwrap();
+    let frontend = HttpFrontend::new(&settings());
     let api = frontend.rest_api(&dispatcher);
     let (routes, _) = frontend.routes(&api, &dispatcher);
     routes
 }
 
-fn build(deny_status: u16, key_required: bool) -> Value {
-    let deny_status = http::StatusCode::from_u16(deny_status).unwrap();
-    finish(routes().document, deny_status, key_required)
+fn build() -> Value {
+    finish(routes().document)
 }
 
 /// Follows a `$ref`, which must resolve, or returns `value` itself.
@@ -47,7 +46,7 @@ fn operations(document: &Value) -> BTreeSet<(String, String)> {
 
 #[tokio::test]
 async fn document_lists_exactly_the_routes_and_methods() {
-    let document = build(429, true);
+    let document = build();
     let table = routes().table;
     let listed = table.iter().flat_map(|(path, route)| {
         let methods = route.allowed.iter();
@@ -72,7 +71,7 @@ async fn document_lists_exactly_the_routes_and_methods() {
 
 #[tokio::test]
 async fn every_problem_is_listed_by_an_operation() {
-    let document = build(403, true);
+    let document = build();
     let mut listed = BTreeSet::new();
     for (method, path) in operations(&document) {
         let responses = &document["paths"][path][method.to_lowercase()]["responses"];
@@ -99,31 +98,23 @@ async fn every_problem_is_listed_by_an_operation() {
             "no operation lists {code}"
         );
     }
-    let forbidden = &document["paths"]["/v1/check/{policy}"]["get"]["responses"]["403"];
-    assert_eq!(forbidden["description"], "Denied, or an error");
     assert!(document["paths"]["/v1/check"]["post"]["responses"]["429"].is_object());
-    assert!(
-        document["paths"]["/v1/check/{policy}"]["get"]["responses"]
-            .get("429")
-            .is_none()
-    );
+    assert!(document["paths"]["/v1/check/{policy}"]["get"]["responses"]["429"].is_object());
 }
 
 #[tokio::test]
-async fn key_is_required_unless_key_from_is_set() {
-    for expected in [true, false] {
-        let document = build(429, expected);
-        for method in ["get", "head"] {
-            let parameters = &document["paths"]["/v1/check/{policy}"][method]["parameters"];
-            let parameters = parameters.as_array().unwrap().iter();
-            let mut parameters = parameters.map(|value| resolve(&document, value));
-            let key = parameters.find(|value| value["name"] == "key").unwrap();
-            assert_eq!(key["required"], expected);
-        }
-        let check = &document["components"]["schemas"]["Check"];
-        let required = check["required"].as_array().unwrap();
-        assert_eq!(required.contains(&Value::from("key")), expected);
+async fn the_key_of_a_check_is_required() {
+    let document = build();
+    for method in ["get", "head"] {
+        let parameters = &document["paths"]["/v1/check/{policy}"][method]["parameters"];
+        let parameters = parameters.as_array().unwrap().iter();
+        let mut parameters = parameters.map(|value| resolve(&document, value));
+        let key = parameters.find(|value| value["name"] == "key").unwrap();
+        assert_eq!(key["required"], true);
     }
+    let check = &document["components"]["schemas"]["Check"];
+    let required = check["required"].as_array().unwrap();
+    assert!(required.contains(&Value::from("key")));
 }
 
 #[tokio::test]
@@ -141,7 +132,7 @@ async fn references_resolve_and_arrays_have_item_types() {
             _ => {}
         }
     }
-    let document = build(429, true);
+    let document = build();
     visit(&document, &document);
 }
 
@@ -212,7 +203,7 @@ async fn real_responses_are_documented() {
 
 #[tokio::test]
 async fn schemas_suit_client_generators() {
-    let document = build(429, true);
+    let document = build();
     // It would shadow Java's annotation.
     assert!(document["components"]["schemas"].get("Override").is_none());
     assert!(!document.to_string().contains(r#""format":"uint"#));

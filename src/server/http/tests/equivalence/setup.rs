@@ -53,9 +53,7 @@ impl Setup {
         let owners = Arc::new(Owners::new(&policies, features.has(Feature::SeveralOwners)));
         let limits = ServerLimits::default();
         let dispatcher = Dispatcher::new(Arc::clone(&owners), limits, clock::mono_now);
-        let api = HttpFrontend::new(&settings())
-            .unwrap()
-            .rest_api(&dispatcher);
+        let api = HttpFrontend::new(&settings()).rest_api(&dispatcher);
 
         let mut routes = Routes::new();
         checks::add_routes(&mut routes, &api);
