@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use http::{Method, StatusCode};
+use ratelimit_core::api::send;
 use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::client::PolicyRef;
 
@@ -11,7 +12,6 @@ use super::{ApiRequest, ApiResult, RestApi, without_namespace};
 use crate::auth::Permission;
 use crate::http::json::ExplanationBody;
 use crate::http::openapi::{INVALID_CHECK, KeyLocation, OUTAGE, RestOperation as _};
-use crate::http::problem::Problem;
 use crate::http::request::Param;
 use crate::http::response::json;
 use crate::http::routes::Routes;
@@ -34,7 +34,7 @@ async fn get(request: ApiRequest) -> ApiResult {
         PolicyRef::Inline { .. } => key.policy(),
     };
     let call = call::key::explain(target);
-    let explanation = request.send_to_recent_owner(call, key.timeout).await?;
+    let explanation = send(&request.dispatcher, call, key.timeout).await?;
 
     let mut body = ExplanationBody::new(policy, explanation);
     if !request.caller.may_view() {
@@ -56,7 +56,6 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
             .query(PARAMS)
             .json_response::<ExplanationBody>(200, "The explanation")
             .problems(INVALID_CHECK)
-            .problems(OUTAGE)
-            .problems(&[Problem::CommandRefused]);
+            .problems(OUTAGE);
     }
 }

@@ -26,9 +26,7 @@ use http::request::Parts;
 use http::{HeaderMap, StatusCode, Uri};
 use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::policy::RawLimit;
-use ratelimit_core::protocol::call::{CallError, ClientCall};
 use ratelimit_core::protocol::client::{Namespace, PolicyRef, RequestBody};
-use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::{FailPoint, fail_point};
 use serde::de::DeserializeOwned;
 
@@ -202,24 +200,6 @@ impl ApiRequest {
         let response = self.dispatcher.command(command, timeout).await;
         response.into_result()?;
         Ok(StatusCode::NO_CONTENT)
-    }
-
-    /// Sends a request that the first release does not know. During an upgrade, a node of that
-    /// release may own the key, and refuses the request.
-    async fn send_to_recent_owner<T>(
-        &self,
-        call: ClientCall<'_, T>,
-        timeout: Duration,
-    ) -> Result<T, ApiError> {
-        let response = self.dispatcher.command(call.request(), timeout).await;
-        call.result(response).map_err(|error| match error {
-            CallError::Failed(WireError::Malformed { reason }) => Problem::CommandRefused
-                .with_detail(format!(
-                    "nothing was done, because the key's owner cannot read this request \
-                     ({reason}); if it runs an older release, finish the upgrade first"
-                )),
-            error => error.into(),
-        })
     }
 }
 

@@ -53,7 +53,7 @@ async fn set(
     let change = if let Some(expected) = precondition(&request.headers)? {
         let layer = patch.value().layer();
         let call = call::key::patch_override_if(key.target(), patch, expected);
-        let change = request.send_to_recent_owner(call, key.timeout).await?;
+        let change = send(&request.dispatcher, call, key.timeout).await?;
         change.ok_or_else(|| not_as_expected(layer))?
     } else {
         let call = call::key::patch_override(key.target(), patch);
@@ -77,7 +77,7 @@ async fn delete(request: ApiRequest) -> Result<StatusCode, ApiError> {
         return request.change(call.request(), key.timeout).await;
     };
     let call = call::key::delete_override_if(key.target(), layer, expected);
-    let deleted = request.send_to_recent_owner(call, key.timeout).await?;
+    let deleted = send(&request.dispatcher, call, key.timeout).await?;
     deleted.ok_or_else(|| not_as_expected(layer))?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -194,7 +194,7 @@ fn conditional<'a, 'b>(operation: &'a mut Operation<'b>) -> &'a mut Operation<'b
             "If-None-Match",
             "With *, make the change only if the layer is empty.",
         ))
-        .problems(&[Problem::OverrideChanged, Problem::CommandRefused])
+        .problems(&[Problem::OverrideChanged])
 }
 
 /// Declares this module's operations.
