@@ -301,10 +301,7 @@ class Proxy:
             return problem_response(request, {"code": "not-ready"})
 
         match self._choose_fault(endpoint, kind, keys[0]):
-            case "old" if request.url.path == "/v1/settlements":
-                request.start_line = request.start_line.replace("settlements", "unknown")
-                return await send(node, request)
-            case "none" | "stale" | "old":
+            case "none" | "stale":
                 return await send(node, request)
             case "refuse":
                 return None

@@ -297,10 +297,6 @@ func (c *Client) release(req request, checks []Check) error {
 	defer c.denials.invalidate(checks)
 	req.isUrgent = true
 	_, err := c.transport.send(context.Background(), req)
-	if req.settlement != nil && hasCode(err, "not-found") {
-		req.settlement = nil // The node is too old for batches, and the costs must not be lost.
-		_, err = c.transport.send(context.Background(), req)
-	}
 	if errors.Is(err, ErrUnknownReservation) && mayHaveCounted(err) {
 		return nil // an earlier attempt succeeded, but its response was lost
 	}

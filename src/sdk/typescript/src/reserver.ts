@@ -4,12 +4,7 @@ import { expectReleased, SETTLEMENTS } from "./batch-kinds.js";
 import { Batcher, type Entry } from "./batcher.js";
 import type { DenialCache } from "./denial-cache.js";
 import type { Endpoints } from "./endpoints.js";
-import {
-  closedError,
-  RateLimiterError,
-  UnavailableError,
-  UnknownReservationError,
-} from "./errors.js";
+import { closedError, UnavailableError, UnknownReservationError } from "./errors.js";
 import { requirePositive } from "./options.js";
 import {
   type CheckResult,
@@ -261,21 +256,13 @@ export class Reserver {
       return;
     }
     try {
-      await (entry ? this.#settleInBatch(entry) : this.#release(request, this.#timeoutMs));
+      await (entry ? this.#settlements.submit(entry) : this.#release(request, this.#timeoutMs));
     } catch (error) {
       if (error instanceof UnavailableError) this.#inBackground(this.#cleanUp(checks, request));
       throw error;
     } finally {
       this.#denials.invalidate(checks);
     }
-  }
-
-  #settleInBatch(entry: Entry): Promise<void> {
-    return this.#settlements.submit(entry).catch((error) => {
-      if (!(error instanceof RateLimiterError && error.code === "not-found")) throw error;
-      // The node is too old for batches, and the costs must not be lost.
-      return this.#release(entry.alone, this.#timeoutMs);
-    });
   }
 
   #cleanUp(checks: readonly Check[], request: HttpRequest): Promise<void> {

@@ -328,7 +328,7 @@ class ReservationState:
             self._close_in_background(request)
             return
         try:
-            yield from self._send_close(request)
+            yield from self._core.channel.call(request, expect_no_content)
         except AbandonedError, UnavailableError:
             self._close_in_background(request)
             raise
@@ -338,15 +338,6 @@ class ReservationState:
                 raise
         finally:
             self._core.denials.invalidate(self._checks)
-
-    def _send_close(self, request: Request) -> Operation[None]:
-        try:
-            yield from self._core.channel.call(request, expect_no_content)
-        except RateLimiterError as error:
-            if not request.batch_size or error.code != "not-found":
-                raise
-            # The node is too old for batches, and the costs must not be lost.
-            yield from self._send_close(replace(request, batch_size=0))
 
     def _close_in_background(self, request: Request) -> None:
         self._core.cleanup.get().submit(self._ensure_closed(request))
