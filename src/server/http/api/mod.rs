@@ -26,15 +26,12 @@ use http::request::Parts;
 use http::{HeaderMap, StatusCode, Uri};
 use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::policy::RawLimit;
-use ratelimit_core::protocol::call::{CallError, ClientCall};
 use ratelimit_core::protocol::client::{Namespace, PolicyRef, RequestBody};
-use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::{FailPoint, fail_point};
 use serde::de::DeserializeOwned;
 
 use super::bodies::MAX_ID_BYTES;
 use super::hang_up::WaitingFlag;
-use super::key_source::{CheckKey, KeySource};
 use super::problem::{ApiError, Problem};
 use super::request::{
     BodyReader, BufferedBody, HeaderLookup as _, HttpLimits, Param, QueryParams, bad_request,
@@ -55,7 +52,6 @@ type ApiResult = Result<Response, ApiError>;
 pub(super) struct RestApi {
     dispatcher: Dispatcher,
     renderer: ResponseRenderer,
-    key_source: KeySource,
     auth: Authenticator,
     default_timeout: Duration,
     limits: HttpLimits,
@@ -69,7 +65,6 @@ impl RestApi {
     pub(super) fn new(
         dispatcher: Dispatcher,
         renderer: ResponseRenderer,
-        key_source: KeySource,
         auth: Authenticator,
         default_timeout: Duration,
         limits: &HttpLimits,
@@ -79,7 +74,6 @@ impl RestApi {
         Self {
             dispatcher,
             renderer,
-            key_source,
             auth,
             default_timeout,
             limits: *limits,
@@ -161,20 +155,6 @@ impl ApiRequest {
         Ok(self.api.timeout(&self.query(&[Param::TimeoutMs])?))
     }
 
-    /// Returns the key for a check that does not name one.
-    fn default_key(&self, policy: &PolicyRef<'_>) -> Result<CheckKey<'_>, ApiError> {
-        self.key_from(&self.api.key_source, policy)
-    }
-
-    fn key_from(
-        &self,
-        source: &KeySource,
-        policy: &PolicyRef<'_>,
-    ) -> Result<CheckKey<'_>, ApiError> {
-        let is_shadow = || self.dispatcher.policies(|it| it.is_enforced(policy)) == Ok(false);
-        source.extract(&self.headers, self.remote, is_shadow)
-    }
-
     async fn read(&self, body: Body, max_bytes: usize) -> Result<BufferedBody, ApiError> {
         let result = self.api.bodies.read(body, max_bytes, self.remote).await;
         result.inspect_err(|error| {
@@ -220,24 +200,6 @@ impl ApiRequest {
         let response = self.dispatcher.command(command, timeout).await;
         response.into_result()?;
         Ok(StatusCode::NO_CONTENT)
-    }
-
-    /// Sends a request that the first release does not know. During an upgrade, a node of that
-    /// release may own the key, and refuses the request.
-    async fn send_to_recent_owner<T>(
-        &self,
-        call: ClientCall<'_, T>,
-        timeout: Duration,
-    ) -> Result<T, ApiError> {
-        let response = self.dispatcher.command(call.request(), timeout).await;
-        call.result(response).map_err(|error| match error {
-            CallError::Failed(WireError::Malformed { reason }) => Problem::CommandRefused
-                .with_detail(format!(
-                    "nothing was done, because the key's owner cannot read this request \
-                     ({reason}); if it runs an older release, finish the upgrade first"
-                )),
-            error => error.into(),
-        })
     }
 }
 
