@@ -192,7 +192,9 @@ async fn no_limit_is_exceeded_after_a_blackout_of_three_replicas_and_a_failover(
         let quota = until_available(async || client.check("quota", key).await).await;
         assert!(!quota.allowed, "{key}");
     }
-    // On a very slow machine, the quarantine may be over, but then so is the window.
+    // With more time, the client would wait for the end of the quarantine. On a very slow machine,
+    // that may be over already, but then so is the window.
+    let client = client.with_timeout(Duration::from_secs(5));
     for key in keys {
         let is_granted = client.check("minute", key).await.is_ok_and(|it| it.allowed);
         assert!(!is_granted || now_ns() > spent_at + MINUTE_NS, "{key}");

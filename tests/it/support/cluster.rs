@@ -3,7 +3,6 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use distributed_rate_limiter::admin::Admin;
 use distributed_rate_limiter::{Client, ClientBuilder, Credentials, Role};
@@ -17,7 +16,8 @@ use super::log::field;
 use super::machine::Machine;
 use super::node::Node;
 use super::relay::{Cut, Relay};
-use super::{HANG_TIMEOUT, connected, free_address};
+use super::timeouts::with_long_timeouts;
+use super::{HANG_TIMEOUT, connect, connected, free_address};
 
 /// Settings that let new keys fill a disk.
 pub(crate) const NO_WATERMARK: &str =
@@ -25,9 +25,6 @@ pub(crate) const NO_WATERMARK: &str =
 
 /// The checkpoint interval is short so that short tests exercise it.
 const STORAGE: &str = "[storage]\ncheckpoint_interval = \"1s\"\n";
-
-/// Added to the settings unless they have a `[server]` table themselves.
-const SERVER: &str = "\n[server]\ndrain_timeout = \"20s\"\n";
 
 /// Settings for all nodes.
 const SETTINGS: &str = "\
@@ -37,9 +34,6 @@ format = \"json\"
 
 /// Added to the settings unless they configure the HTTP listener themselves.
 const HTTP: &str = "\n[http]\nlisten = \"127.0.0.1:0\"\n";
-
-/// The clients' timeout. It is generous because a busy machine can pause for seconds.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A running cluster. Nodes are addressed by index, and are killed on drop.
 #[derive(Debug)]
@@ -534,7 +528,7 @@ impl Cluster {
         Client::builder()
             .endpoints(endpoints)
             .tls(self.credentials(Role::Client))
-            .timeout(CLIENT_TIMEOUT)
+            .timeout(HANG_TIMEOUT)
     }
 
     /// Returns a client builder with all nodes as endpoints.
@@ -545,8 +539,7 @@ impl Cluster {
 
     /// Connects a [`Client`] that has the admin role, and so may manage overrides.
     pub(crate) async fn client_as_admin(&self) -> Client {
-        let builder = self.client().tls(self.credentials(Role::Admin));
-        connected(async || builder.clone().connect().await).await
+        connect(self.client().tls(self.credentials(Role::Admin))).await
     }
 
     /// Connects an admin client to a node.
@@ -580,14 +573,11 @@ fn node_toml(settings: &str) -> String {
         Err(_) => String::new(),
     };
     let mut text = format!("{SETTINGS}{level}{settings}");
-    if !settings.contains("[server]") {
-        text.push_str(SERVER);
-    }
     if !settings.contains("[http]") {
         text.push_str(HTTP);
     }
     if !settings.contains("[storage]") {
         text.push_str(STORAGE);
     }
-    text
+    with_long_timeouts(&text)
 }

@@ -8,6 +8,8 @@ use tempfile::TempDir;
 use super::{Log, Node, ratelimitd};
 
 /// A development cluster that has printed its banner.
+///
+/// Its nodes have the product's timeouts, so send checks [with a long one](super::with_timeout_ms).
 #[derive(Debug)]
 pub(crate) struct DevCluster {
     pub(crate) supervisor: Node,

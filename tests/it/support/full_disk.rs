@@ -1,5 +1,7 @@
 //! Drives a node with a full disk into a write error.
 
+use std::time::Duration;
+
 use distributed_rate_limiter::{Check, Client};
 
 use super::{Cluster, HANG_TIMEOUT, now_ns};
@@ -15,6 +17,8 @@ pub(crate) async fn write_until_storage_fails(
     policy: &str,
 ) {
     let deadline_ns = now_ns() + 2 * u64::try_from(HANG_TIMEOUT.as_nanos()).unwrap();
+    // The batch that meets the failure may get no answer.
+    let client = client.with_timeout(Duration::from_secs(5));
     let log = cluster.node(index).log();
     for batch in 0.. {
         if log.contains("storage failed") {

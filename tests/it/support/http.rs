@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
-use super::HANG_TIMEOUT;
+use super::timeouts::OUTER_TIMEOUT;
 
 /// An HTTP response.
 #[derive(Debug)]
@@ -74,8 +74,8 @@ pub(crate) fn try_send(
     body: &str,
 ) -> std::io::Result<Reply> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(HANG_TIMEOUT))?;
-    stream.set_write_timeout(Some(HANG_TIMEOUT))?;
+    stream.set_read_timeout(Some(OUTER_TIMEOUT))?;
+    stream.set_write_timeout(Some(OUTER_TIMEOUT))?;
     let headers = [&["Connection: close"], headers].concat();
     stream.write_all(encode(start, &headers, body).as_bytes())?;
 
@@ -159,13 +159,13 @@ impl Connection {
 
     /// The second half of [`Self::send`].
     pub(crate) async fn read_reply(&mut self) -> std::io::Result<Reply> {
-        tokio::time::timeout(HANG_TIMEOUT, self.read_head_and_body()).await?
+        tokio::time::timeout(OUTER_TIMEOUT, self.read_head_and_body()).await?
     }
 
     /// Reads until the server closes the connection. A chunked body keeps its framing.
     pub(crate) async fn read_last_reply(mut self) -> std::io::Result<Reply> {
         let mut response = Vec::new();
-        tokio::time::timeout(HANG_TIMEOUT, self.0.read_to_end(&mut response)).await??;
+        tokio::time::timeout(OUTER_TIMEOUT, self.0.read_to_end(&mut response)).await??;
         Reply::parse(&String::from_utf8_lossy(&response))
     }
 

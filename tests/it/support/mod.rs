@@ -21,6 +21,7 @@ mod outcome;
 mod production;
 mod relay;
 mod sandbox;
+mod timeouts;
 mod views;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -35,7 +36,7 @@ pub(crate) use cluster::{Cluster, NO_WATERMARK, Stop, Storage};
 pub(crate) use data_files::{rows_file, set_format};
 pub(crate) use dev::DevCluster;
 pub(crate) use disk::Disk;
-use distributed_rate_limiter::{ConnectError, Error};
+use distributed_rate_limiter::{Client, ClientBuilder, ConnectError, Error};
 pub(crate) use fifo::Fifo;
 pub(crate) use freezer::Freezer;
 pub(crate) use full_disk::write_until_storage_fails;
@@ -52,6 +53,10 @@ use rand::rngs::StdRng;
 use ratelimit_engine::clock::mono_now;
 pub(crate) use relay::{Cut, Relay};
 pub(crate) use sandbox::Sandbox;
+pub(crate) use timeouts::{
+    HANG_TIMEOUT, MAX_IN_FLIGHT, as_setting, client_of, set_long_timeouts,
+    with_shipped_http_timeout, with_timeout_ms,
+};
 pub(crate) use views::{CONVERGENCE_TIMEOUT, are_in_sync, is_balanced, is_served};
 
 /// The monotonic clock that all histories use, in nanoseconds.
@@ -74,9 +79,6 @@ pub(crate) fn duration_from_env(variable: &str, default: Duration) -> Duration {
     }
 }
 
-/// Far longer than any step should take. A test that waits this long has found a hang.
-pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// Returns a free address below the ephemeral port range, so that a restarted node finds its port
 /// still free.
 pub(crate) fn free_address(ip: IpAddr) -> SocketAddr {
@@ -97,11 +99,16 @@ pub(crate) fn free_address(ip: IpAddr) -> SocketAddr {
     unreachable!("{ip} has no free port");
 }
 
-/// Retries `connect`, whose own timeout is too short for a busy machine.
-pub(crate) async fn connected<T>(connect: impl AsyncFn() -> Result<T, ConnectError>) -> T {
+/// Connects a client, however long its handshake takes.
+pub(crate) async fn connect(builder: ClientBuilder) -> Client {
+    connected(async || builder.clone().connect().await).await
+}
+
+/// Repeats `attempt`, because the timeout of a handshake is fixed, and too short for a busy machine.
+pub(crate) async fn connected<T>(attempt: impl AsyncFn() -> Result<T, ConnectError>) -> T {
     let deadline = mono_now().plus(HANG_TIMEOUT);
     loop {
-        match connect().await {
+        match attempt().await {
             Ok(connected) => return connected,
             Err(error) => assert!(mono_now() < deadline, "{error}"),
         }
@@ -109,7 +116,8 @@ pub(crate) async fn connected<T>(connect: impl AsyncFn() -> Result<T, ConnectErr
     }
 }
 
-/// Repeats `call` while the limiter is unavailable. Panics on any other error.
+/// Repeats `call` while the limiter is unavailable, and panics on any other error. This is for the
+/// time after a fault, because a client gives up after a few refusals, whatever its timeout.
 pub(crate) async fn until_available<T>(call: impl AsyncFn() -> Result<T, Error>) -> T {
     let deadline = mono_now().plus(HANG_TIMEOUT);
     loop {

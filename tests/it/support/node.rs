@@ -5,7 +5,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use super::log::{Log, field};
-use super::{HANG_TIMEOUT, eventually, eventually_within};
+use super::timeouts::OUTER_TIMEOUT;
+use super::{eventually, eventually_within};
 
 /// A node's process. Dropping it kills the process, and prints its log if the test is failing.
 #[derive(Debug)]
@@ -130,7 +131,7 @@ impl Node {
 
     /// Waits for the process to exit. Returns its exit code, or `None` if a signal killed it.
     pub(crate) fn wait(&mut self) -> Option<i32> {
-        self.wait_within(HANG_TIMEOUT)
+        self.wait_within(OUTER_TIMEOUT)
     }
 
     /// Like [`Self::wait`], for a node that has much to do before it exits.

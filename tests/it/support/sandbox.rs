@@ -10,7 +10,8 @@ use tempfile::TempDir;
 
 use super::binaries::workers;
 use super::node::Node;
-use super::{connected, free_address, ratelimitd};
+use super::timeouts::with_long_timeouts;
+use super::{HANG_TIMEOUT, connect, connected, free_address, ratelimitd};
 
 /// The checkpoint interval is short so that short tests exercise it.
 const SETTINGS: &str = "\
@@ -39,7 +40,7 @@ impl Sandbox {
             workers: workers(),
         };
         std::fs::write(sandbox.policies(), policies).unwrap();
-        std::fs::write(sandbox.settings(), SETTINGS).unwrap();
+        sandbox.write_settings(SETTINGS);
         sandbox
     }
 
@@ -73,9 +74,9 @@ impl Sandbox {
         self.dir.path().join("node.toml")
     }
 
-    /// Replaces `node.toml`.
+    /// Replaces `node.toml`. The timeouts that `settings` leave out are long.
     pub(crate) fn write_settings(&self, settings: &str) {
-        std::fs::write(self.settings(), settings).unwrap();
+        std::fs::write(self.settings(), with_long_timeouts(settings)).unwrap();
     }
 
     /// The certificate directory. It is outside the data directory, which tests may corrupt.
@@ -138,24 +139,17 @@ impl Sandbox {
         Client::builder()
             .endpoints([address])
             .tls(self.credentials(Role::Client))
+            .timeout(HANG_TIMEOUT)
     }
 
     /// Connects a client that has an admin certificate.
     pub(crate) async fn client_as_admin(&self, node: &Node) -> Client {
-        let builder = self
-            .client(node)
-            .tls(self.credentials(Role::Admin))
-            .timeout(super::HANG_TIMEOUT);
-        connected(async || builder.clone().connect().await).await
+        connect(self.client(node).tls(self.credentials(Role::Admin))).await
     }
 
     /// Connects an admin client to the node.
     pub(crate) async fn admin(&self, node: &Node) -> Admin {
-        let address = node.address();
-        let builder = Client::builder()
-            .endpoints([address])
-            .tls(self.credentials(Role::Admin))
-            .timeout(super::HANG_TIMEOUT);
+        let builder = self.client(node).tls(self.credentials(Role::Admin));
         connected(async || builder.clone().connect_admin().await).await
     }
 }
