@@ -10,9 +10,7 @@ use ratelimit_core::protocol::error::WireError;
 use serde_json::Value;
 
 use crate::support::http::send;
-use crate::support::{
-    Cluster, HANG_TIMEOUT, Log, Node, Sandbox, connected, field, free_address, until_available,
-};
+use crate::support::{Cluster, Log, Node, Sandbox, connect, field, free_address};
 
 const POLICIES: &str = r#"
 allow_inline_limits = true
@@ -29,7 +27,6 @@ log.format = "json"
 resp.listen = "127.0.0.1:0"
 [http]
 listen = "127.0.0.1:0"
-timeout = "1min"
 tokens = [
     { name = "billing", file = "admin.token", role = "admin" },
     { file = "search.token", role = "client" },
@@ -122,11 +119,10 @@ async fn is_permitted_over_quic(client: &Client, http_request: &str) -> bool {
 async fn a_role_has_the_same_permissions_over_every_protocol() {
     let test = TestNode::start();
     let admin = test.sandbox.client_as_admin(&test.node).await;
-    let builder = test.sandbox.client(&test.node).timeout(HANG_TIMEOUT);
-    let client = connected(async || builder.clone().connect().await).await;
+    let builder = test.sandbox.client(&test.node);
+    let client = connect(builder.clone()).await;
     let credentials = Credentials::load_anonymous(test.sandbox.certs()).unwrap();
-    let without_certificate = builder.clone().tls(credentials);
-    let anonymous = connected(async || without_certificate.clone().connect().await).await;
+    let anonymous = connect(builder.clone().tls(credentials)).await;
 
     for (request, body, clients_may) in [
         ("GET /v1/check/api?key=k", "", true),
@@ -255,13 +251,11 @@ async fn no_log_level_flood_or_hostile_key_hides_a_change() {
     let (unread, stderr) = std::io::pipe().unwrap();
     let mut node = Node::with_stderr(sandbox.command(address), address, stderr);
     let admin = sandbox.client_as_admin(&node).await;
-    let builder = sandbox.client(&node).timeout(HANG_TIMEOUT);
-    let client = &connected(async || builder.clone().connect().await).await;
+    let client = &connect(sandbox.client(&node)).await;
 
     // More lines than the pipe and the general queue hold.
     for _ in 0..100 {
-        let resets =
-            (0..100).map(|_| until_available(async || client.reset("native/own", "k").await));
+        let resets = (0..100).map(async |_| client.reset("native/own", "k").await.unwrap());
         futures_util::future::join_all(resets).await;
     }
     let hostile = "k\" actor=\"bob\"\n\u{1b}[2K";
@@ -281,7 +275,7 @@ async fn a_forwarded_change_is_recorded_once_for_the_admin_and_once_for_the_node
     let token = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&token, ADMIN_TOKEN).unwrap();
     let settings = format!(
-        "[http]\nlisten = '127.0.0.1:0'\ntimeout = '1min'\ntoken_file = '{}'\n",
+        "[http]\nlisten = '127.0.0.1:0'\ntoken_file = '{}'\n",
         token.path().display()
     );
     let cluster = Cluster::start_with(2, 1, POLICIES, &settings).await;

@@ -116,7 +116,7 @@ fn a_node_with_an_expired_certificate_starts_and_serves_http() {
     assert!(line.contains("ERROR"), "{line}");
     let line = node.log().wait_for("serving HTTP").unwrap();
     let http = field(&line, "address").parse().unwrap();
-    let reply = get(http, "/v1/check/api?key=a&timeout_ms=60000", &[]);
+    let reply = get(http, "/v1/check/api?key=a", &[]);
     assert_eq!(reply.status, 200, "{reply:?}");
 
     // Unlike at start-up, a reload rejects an expired certificate.

@@ -5,7 +5,7 @@ use distributed_rate_limiter::{Client, Limiter, LimiterOptions};
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 
-use crate::support::{HANG_TIMEOUT, Sandbox};
+use crate::support::{Sandbox, connect};
 
 const TASKS: usize = 64;
 const LIMIT: usize = 1000;
@@ -42,23 +42,17 @@ async fn total_grants(clients: &[Client], key: &'static str) -> usize {
 async fn concurrent_tasks_get_exactly_the_limit_over_one_or_many_connections() {
     let sandbox = Sandbox::new("[policy.api]\nlimit = \"1000/hour\"\n");
     let node = sandbox.start();
-    let connect = async |connections| {
-        let client = sandbox
-            .client(&node)
-            .timeout(HANG_TIMEOUT)
-            .connections(connections);
-        client.connect().await.unwrap()
-    };
-    let one = [connect(1).await];
+    let open = async |connections| connect(sandbox.client(&node).connections(connections)).await;
+    let one = [open(1).await];
     assert_eq!(total_grants(&one, "one connection").await, LIMIT);
-    let many = [connect(8).await];
+    let many = [open(8).await];
     assert_eq!(
         total_grants(&many, "one client of eight connections").await,
         LIMIT
     );
     let mut clients = Vec::new();
     for _ in 0..8 {
-        clients.push(connect(1).await);
+        clients.push(open(1).await);
     }
     assert_eq!(total_grants(&clients, "eight clients").await, LIMIT);
     let status = sandbox.admin(&node).await.status().await.unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use distributed_rate_limiter::error::Outage;
 use distributed_rate_limiter::{Check, Client, Decision, Error, WireError};
 
-use crate::support::{Node, Sandbox, now_ns, ratelimitd, rows_file, set_format};
+use crate::support::{Node, Sandbox, connect, now_ns, ratelimitd, rows_file, set_format};
 
 /// `api` stays exhausted for the whole test; `soon` has a quarantine short enough to wait for.
 const POLICIES: &str = "\
@@ -31,11 +31,7 @@ fn key(n: usize) -> String {
 }
 
 async fn client(sandbox: &Sandbox, node: &Node) -> Client {
-    let client = sandbox
-        .client(node)
-        .connections(1)
-        .timeout(Duration::from_secs(10));
-    client.connect().await.unwrap()
+    connect(sandbox.client(node).connections(1)).await
 }
 
 /// The result of a check, or how long its key stays quarantined.

@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use tokio::runtime::Runtime;
 
 use crate::support::{
-    Load, Node, Sandbox, Workload, eventually, fullest_window, now_ns, seeded, violations,
+    Load, Node, Sandbox, Workload, connect, eventually, fullest_window, now_ns, seeded, violations,
 };
 
 const KILLS: usize = 22;
@@ -51,8 +51,9 @@ fn survives_kills(durability: &str) {
     let runtime = Runtime::new().unwrap();
     let mut node = sandbox.start();
     let address = node.address();
+    // The last checks find the node dead, and wait for this timeout.
     let client = sandbox.client(&node).timeout(Duration::from_secs(2));
-    let client = runtime.block_on(client.connect()).unwrap();
+    let client = runtime.block_on(connect(client));
     let workload = Workload {
         policies: &["short", "middle", "wide", "volatile"],
         keys: 2,

@@ -7,7 +7,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use crate::support::http::{Reply, get, is_reachable, send, try_send};
-use crate::support::{DevCluster, Node, eventually, ratelimitd};
+use crate::support::{DevCluster, Node, eventually, ratelimitd, with_timeout_ms};
 
 #[test]
 #[ignore = "needs curl (tools/test --all)"]
@@ -103,6 +103,12 @@ fn a_node_that_cannot_start_reports_its_error() {
     assert!(log.contains("node 1 has exited"), "{log}");
 }
 
+/// `target` is a policy and a query.
+fn check_status(address: SocketAddr, target: &str) -> u16 {
+    let path = with_timeout_ms(&format!("/v1/check/{target}"));
+    get(address, &path, &[]).status
+}
+
 /// Repeats the request until there is a response, as the test helpers do.
 fn reset(address: SocketAddr, headers: &[&str], request: &Value) -> Reply {
     let mut reply = None;
@@ -117,7 +123,7 @@ fn reset(address: SocketAddr, headers: &[&str], request: &Value) -> Reply {
 fn only_a_single_node_for_tests_can_be_reset() {
     let dev = DevCluster::start("127.0.0.1:0", &[]);
     let http = dev.addresses("HTTP")[0];
-    let spend_all = || get(http, "/v1/check/demo?key=a&cost=10&timeout_ms=60000", &[]).status;
+    let spend_all = || check_status(http, "demo?key=a&cost=10");
     assert_eq!(spend_all(), 200);
     let request = json!({"suite": "a", "id": "1"});
     assert_eq!(reset(http, &[], &request).status, 404);
@@ -135,10 +141,7 @@ fn suites_take_turns_on_a_running_test_node() {
     let dev = DevCluster::start("127.0.0.1:0", &["--for-tests"]);
     let address = dev.value("RATELIMIT_TEST_URL='http://");
     let http = address.trim_end_matches('\'').parse().unwrap();
-    let check = |policy| {
-        let path = format!("/v1/check/{policy}?key=a&timeout_ms=60000");
-        get(http, &path, &[]).status
-    };
+    let check = |policy| check_status(http, &format!("{policy}?key=a"));
     assert_eq!(get(http, "/dev", &[]).status, 204);
 
     let first = json!({"suite": "a", "id": "1", "policies": "policy.own.limit = '1/day'"});
@@ -178,20 +181,13 @@ fn a_test_suite_starts_resets_and_stops_a_node() {
     let token = description["admin_token"].as_str().unwrap();
     let authorization = format!("Authorization: Bearer {token}");
 
-    let check = |query| {
-        get(
-            http,
-            &format!("/v1/check/demo?timeout_ms=60000&{query}"),
-            &[],
-        )
-        .status
-    };
+    let check = |query| check_status(http, &format!("demo?{query}"));
     let checks = ["key=a&cost=10", "key=b&limit=1/day", "key=c"];
     assert_eq!(checks.map(check), [200; 3]);
-    let block = "PUT /v1/overrides/demo/c?timeout_ms=60000";
+    let block = with_timeout_ms("PUT /v1/overrides/demo?key=c");
     let headers = [&authorization, "Content-Type: application/json"];
     assert_eq!(
-        send(http, block, &headers, r#"{"limits":"blocked"}"#).status,
+        send(http, &block, &headers, r#"{"limits":"blocked"}"#).status,
         200
     );
     assert_eq!(checks.map(check), [429; 3]);

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 
 use crate::support::http::{Connection, get};
 use crate::support::{
-    Disk, HANG_TIMEOUT, Machine, NO_WATERMARK, Node, Sandbox, connected, eventually, field,
+    Disk, HANG_TIMEOUT, Machine, NO_WATERMARK, Node, Sandbox, connect, eventually, field,
     free_address, now_ns,
 };
 
@@ -26,8 +26,7 @@ on_failure = \"allow\"
 const BATCH: usize = 1000;
 
 async fn client(sandbox: &Sandbox, node: &Node) -> Client {
-    let client = sandbox.client(node).connections(1).timeout(HANG_TIMEOUT);
-    connected(async || client.clone().connect().await).await
+    connect(sandbox.client(node).connections(1)).await
 }
 
 /// Exhausts new keys until the disk is full, and returns those that were granted.
@@ -243,7 +242,7 @@ async fn slow_writes_do_not_keep_new_connections_out() {
     // 200 checks a second, each on a new connection.
     let check = async |number: u64| {
         tokio::time::sleep(Duration::from_millis(5 * number)).await;
-        let path = format!("/v1/check/api?key={number}&timeout_ms=60000");
+        let path = format!("/v1/check/api?key={number}");
         let reply = Connection::open(http).await.get(&path).await.unwrap();
         assert_eq!(reply.status, 200, "{reply:?}");
     };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use distributed_rate_limiter::{Client, Decision};
 
-use crate::support::{Machine, Node, Sandbox, free_address, now_ns, wrap_command};
+use crate::support::{Machine, Node, Sandbox, connect, free_address, now_ns, wrap_command};
 
 /// One policy for each durability, and one with a window short enough to wait for.
 const POLICIES: &str = "\
@@ -26,13 +26,7 @@ limit = \"5/8s\"
 const WINDOW_NS: u64 = 8_000_000_000;
 
 async fn client(sandbox: &Sandbox, node: &Node) -> Client {
-    sandbox
-        .client(node)
-        .connections(1)
-        .timeout(Duration::from_secs(10))
-        .connect()
-        .await
-        .unwrap()
+    connect(sandbox.client(node).connections(1)).await
 }
 
 /// Kills and restarts the node, and waits until the client has reconnected.
@@ -262,7 +256,14 @@ async fn assert_reservation_outlives_a_kill(durability: &str) {
 async fn a_failed_settle_can_be_retried_after_a_restart() {
     let sandbox = Sandbox::new(POLICIES);
     let mut node = sandbox.start();
-    let api_client = client(&sandbox, &node).await;
+    // The first attempt to settle fails only once its time is up.
+    let api_client = connect(
+        sandbox
+            .client(&node)
+            .connections(1)
+            .timeout(Duration::from_secs(5)),
+    )
+    .await;
     let reserved = api_client.reserve("process", "user-7", 4).await.unwrap();
     let reservation = reserved.reservation;
     node.kill();
@@ -310,11 +311,7 @@ async fn a_client_detects_a_restart_without_waiting_for_the_idle_timeout() {
     let mut node = sandbox.start();
     // QUIC's idle timeout alone would take 30 s.
     let client = sandbox.client(&node).connections(1);
-    let client = client
-        .timeout(Duration::from_secs(15))
-        .connect()
-        .await
-        .unwrap();
+    let client = connect(client.timeout(Duration::from_secs(15))).await;
     assert!(check_user(&client, "process").await.allowed);
     for remaining in [3, 2, 1] {
         node.kill();

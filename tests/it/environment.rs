@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
-use crate::support::{HANG_TIMEOUT, Node, Sandbox, field, ratelimitd};
+use crate::support::{Node, Sandbox, connect, field, ratelimitd};
 
 /// `ratelimitd serve` without any option or `node.toml`.
 fn serve(sandbox: &Sandbox) -> Command {
@@ -40,8 +40,7 @@ async fn variables_alone_configure_a_node_and_a_misspelt_one_is_an_error() {
     assert!(!sandbox.data().exists());
 
     let node = Node::start(serve(&sandbox));
-    let client = sandbox.client(&node).timeout(HANG_TIMEOUT);
-    let client = client.connect().await.unwrap();
+    let client = connect(sandbox.client(&node)).await;
     assert_eq!(client.check("api", "key").await.unwrap().remaining, 4);
     assert!(sandbox.data().exists());
 }

@@ -6,7 +6,7 @@ use distributed_rate_limiter::{Check, Client};
 use serde_json::json;
 
 use crate::support::http::send;
-use crate::support::{HANG_TIMEOUT, Node, Sandbox, field, free_address};
+use crate::support::{Node, Sandbox, connect, field, free_address};
 
 const POLICIES: &str = "[policy.api]\nlimit = \"1/hour\"\n";
 
@@ -40,8 +40,7 @@ async fn evicted_keys_keep_their_counts() {
     let sandbox = Sandbox::new(POLICIES);
     sandbox.write_settings(SETTINGS);
     let node = sandbox.start();
-    let client = sandbox.client(&node).timeout(HANG_TIMEOUT).connect();
-    let client = client.await.unwrap();
+    let client = connect(sandbox.client(&node)).await;
     let keys: Vec<String> = (0..KEYS).map(|n| format!("user-{n}")).collect();
     assert_eq!(count_allowed(&client, &keys).await, KEYS);
     for _ in 0..2 {
@@ -66,8 +65,7 @@ async fn concurrent_reads_into_a_tiny_table_are_all_decided() {
     let node = Node::start(command);
     let line = node.log().wait_for("serving HTTP").unwrap();
     let http = field(&line, "address").parse().unwrap();
-    let client = sandbox.client(&node).timeout(HANG_TIMEOUT).connect();
-    let client = client.await.unwrap();
+    let client = connect(sandbox.client(&node)).await;
     let keys: Vec<String> = (0..1000).map(|n| format!("user-{n}")).collect();
     assert_eq!(count_allowed(&client, &keys).await, keys.len());
 
@@ -78,7 +76,7 @@ async fn concurrent_reads_into_a_tiny_table_are_all_decided() {
     let batch = json!({"requests": checks.collect::<Vec<_>>()}).to_string();
     for _ in 0..5 {
         let headers = ["content-type: application/json"];
-        let reply = send(http, "POST /v1/batch?timeout_ms=60000", &headers, &batch);
+        let reply = send(http, "POST /v1/batch", &headers, &batch);
         for result in reply.json()["results"].as_array().unwrap() {
             assert_eq!(result["allowed"], false, "{result}");
         }

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use serde_json::Value;
 
 use crate::support::http::{get, send};
-use crate::support::{DevCluster, Sandbox, eventually, field};
+use crate::support::{DevCluster, Sandbox, eventually, field, with_timeout_ms};
 
 /// The HTTP address of a node.
 struct RawClient(SocketAddr);
@@ -37,7 +37,7 @@ fn forwarded_checks_are_limited() {
     let mut n = 0;
     eventually("a key is owned by another node", || {
         n += 1;
-        let path = format!("/v1/check/api?key=user-{n}&cost=60&timeout_ms=60000");
+        let path = with_timeout_ms(&format!("/v1/check/api?key=user-{n}&cost=60"));
         let (status, head, body) = dev.get(&path);
         let decision: Value = serde_json::from_str(&body).unwrap();
         assert_eq!(status, 200, "{body}");
@@ -79,9 +79,7 @@ fn forwarded_checks_are_limited() {
 #[test]
 fn a_peek_answers_like_a_check_but_leaves_no_trace() {
     let sandbox = Sandbox::new("allow_inline_limits = true\npolicy.api.limit = '5/hour'");
-    sandbox.write_settings(
-        "[http]\nlisten = '127.0.0.1:0'\ntimeout = '1min'\n[log]\nformat = 'json'\n",
-    );
+    sandbox.write_settings("[http]\nlisten = '127.0.0.1:0'\n[log]\nformat = 'json'\n");
     let node = sandbox.start();
     let line = node.log().wait_for("serving HTTP").unwrap();
     let address = field(&line, "address").parse().unwrap();
@@ -91,9 +89,7 @@ fn a_peek_answers_like_a_check_but_leaves_no_trace() {
         let lines = page.lines().filter(|it| it.starts_with("ratelimit_check"));
         lines.map(str::to_owned).collect()
     };
-    eventually("the node decides checks", || {
-        request("GET /v1/check/api?key=k&cost=3", "").status == 200
-    });
+    assert_eq!(request("GET /v1/check/api?key=k&cost=3", "").status, 200);
     let before = check_metrics();
 
     for (start, body, allowed) in [
@@ -128,8 +124,8 @@ fn a_peek_answers_like_a_check_but_leaves_no_trace() {
 #[test]
 fn the_usage_of_an_inline_key_points_to_the_other_protocol() {
     let dev = DevCluster::start("127.0.0.1:0", &["--nodes", "1"]);
-    let check = "/v1/check/crawler?key=site&limit=9/hour&cost=2&timeout_ms=60000";
-    assert_eq!(get(dev.addresses("HTTP")[0], check, &[]).status, 200);
+    let check = with_timeout_ms("/v1/check/crawler?key=site&limit=9/hour&cost=2");
+    assert_eq!(get(dev.addresses("HTTP")[0], &check, &[]).status, 200);
     let checked = dev.shell("ratelimitctl check crawler site --limit 9/hour");
     assert!(checked.status.success(), "{checked:?}");
 

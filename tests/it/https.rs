@@ -34,7 +34,6 @@ fn start(sandbox: &Sandbox, dir: &Path, more: &[&str]) -> (Node, SocketAddr) {
     command.args(["--http", "127.0.0.1:0", "--http-cert"]);
     command.arg(dir.join("own.pem")).arg("--http-key");
     command.arg(dir.join("own.key")).args(more);
-    command.env("RATELIMITD_HTTP_TIMEOUT", "1min");
     let node = Node::start(command);
     let line = node.log().wait_for("serving HTTP").unwrap();
     let address = field(&line, "address").parse().unwrap();

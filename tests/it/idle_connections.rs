@@ -4,12 +4,9 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
-use crate::support::{
-    HANG_TIMEOUT, Node, Sandbox, connected, eventually, field, now_ns, wrap_command,
-};
+use crate::support::{Node, Sandbox, connect, eventually, field, now_ns, wrap_command};
 
-/// The Redis port has a fixed timeout, so no check may wait for a sync.
-const POLICY: &str = "[policy.api]\nlimit = \"1000000/hour\"\ndurability = \"process\"\n";
+const POLICY: &str = "[policy.api]\nlimit = \"1000000/min\"\n";
 
 const IDLE: usize = 10_000;
 
@@ -157,10 +154,9 @@ async fn the_open_file_limit_does_not_restrict_quic_connections() {
     prlimit.arg("--nofile=450:450");
     let serve = sandbox.command(SocketAddr::from(([127, 0, 0, 1], 0)));
     let mut node = Node::start(wrap_command(prlimit, &serve));
-    let builder = sandbox.client(&node).connections(1).timeout(HANG_TIMEOUT);
     let mut clients = Vec::new();
     for _ in 0..4 {
-        let client = connected(async || builder.clone().connect().await).await;
+        let client = connect(sandbox.client(&node).connections(1)).await;
         assert!(client.check("api", "key").await.unwrap().allowed);
         clients.push(client);
     }

@@ -9,7 +9,7 @@ use distributed_rate_limiter::{Client, Limiter, LimiterOptions, testing};
 use ratelimit_config::PolicyFile;
 use serde_json::json;
 
-use crate::support::{Cluster, DevCluster, bin_dir, eventually, http, until_available};
+use crate::support::{Cluster, DevCluster, bin_dir, eventually, http};
 
 const PRO: &str = "policy.api = { limit = '10/hour', tier = { pro = '30/hour' } }\n";
 const BUSINESS: &str = "policy.api = { limit = '10/hour', tier = { business = '30/hour' } }\n";
@@ -61,13 +61,11 @@ fn follow(cluster: &Cluster, advice: &str, start: &str, words: &[(&str, &str)]) 
 }
 
 async fn set(client: &Client, policy: &str, key: &str, value: KeyOverride) {
-    until_available(async || client.set_override(policy, key, value.clone()).await).await;
+    client.set_override(policy, key, value).await.unwrap();
 }
 
 async fn limit_of(client: &Client, policy: &str, key: &str) -> u64 {
-    until_available(async || client.peek(policy, key).await)
-        .await
-        .limit
+    client.peek(policy, key).await.unwrap().limit
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -310,26 +308,14 @@ async fn a_policy_is_renamed_only_while_no_key_has_usage_under_a_long_limit() {
     let client = cluster.client_as_admin().await;
     // Enough keys that each node is likely to own one.
     for key in ["a", "b", "c", "d"] {
-        assert!(
-            until_available(async || client.check("other", key).await)
-                .await
-                .allowed
-        );
-        assert!(
-            until_available(async || client.check("api", key).await)
-                .await
-                .allowed
-        );
+        assert!(client.check("other", key).await.unwrap().allowed);
+        assert!(client.check("api", key).await.unwrap().allowed);
         refused(apply(&cluster, &renamed, &[]), "start again from zero");
-        until_available(async || client.reset("api", key).await).await;
+        client.reset("api", key).await.unwrap();
     }
     succeeded(apply(&cluster, &renamed, &[]));
 
-    assert!(
-        until_available(async || client.check("plan", "a").await)
-            .await
-            .allowed
-    );
+    assert!(client.check("plan", "a").await.unwrap().allowed);
     refused(apply(&cluster, QUOTA, &[]), "--force");
     succeeded(apply(&cluster, QUOTA, &["--force"]));
 }

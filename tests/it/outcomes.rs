@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::http::{Reply, get, send};
-use crate::support::{Cluster, eventually, field};
+use crate::support::{Cluster, connect, eventually, field};
 
 const TOKEN: &str = "client-token-for-tests";
 
@@ -78,7 +78,7 @@ impl Caller {
     fn post(&self, token: &str, path: &str, body: &Value) -> Reply {
         let authorization = format!("Authorization: Bearer {token}");
         let headers = [&authorization, "Content-Type: application/json"];
-        let start = format!("POST {path}?timeout_ms=10000");
+        let start = format!("POST {path}");
         send(self.cluster.http(0), &start, &headers, &body.to_string())
     }
 
@@ -333,7 +333,7 @@ async fn a_missing_policy_is_a_fault_and_a_wrong_token_only_a_notice() {
 async fn a_failure_names_the_policy_and_the_caller() {
     let caller = Caller::start(POLICIES, "").await;
     let cluster = &caller.cluster;
-    let quic = cluster.client().connect().await.unwrap();
+    let quic = connect(cluster.client()).await;
     for _ in 0..10 {
         quic.check("over-quic", "k").await.unwrap_err();
     }

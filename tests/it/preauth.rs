@@ -48,14 +48,11 @@ const EMPTY_MESSAGE: [u8; 5] = [0; 5];
 
 fn start(http_settings: &str) -> (Sandbox, Node) {
     raise_open_file_limit(2 * CROWD);
-    // The Redis port has a fixed timeout, so no check may wait for a sync.
-    let sandbox = Sandbox::new(
-        "policy.api = { limit = '100000/hour', durability = 'process' }\n[[envoy]]\ndomain = 'd'\n",
-    );
+    let sandbox = Sandbox::new("policy.api.limit = '100000/min'\n[[envoy]]\ndomain = 'd'\n");
     std::fs::write(sandbox.policies().with_file_name("alice"), TOKEN).unwrap();
     sandbox.write_settings(&format!(
         "[resp]\nlisten = '127.0.0.1:0'\n[log]\nformat = 'json'\n\
-         [http]\nlisten = '127.0.0.1:0'\nprobe_listen = '127.0.0.1:0'\ntimeout = '1min'\n\
+         [http]\nlisten = '127.0.0.1:0'\nprobe_listen = '127.0.0.1:0'\n\
          tokens = [{{ file = 'alice', role = 'client' }}]\n{http_settings}\n"
     ));
     let node = sandbox.start();

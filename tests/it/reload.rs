@@ -7,15 +7,10 @@ use std::time::Duration;
 use distributed_rate_limiter::Client;
 use distributed_rate_limiter::admin::PolicyFileState;
 
-use crate::support::{Fifo, HANG_TIMEOUT, Node, Sandbox, field, now_ns, ratelimitd};
+use crate::support::{Fifo, Node, Sandbox, connect, field, now_ns, ratelimitd};
 
 async fn client(sandbox: &Sandbox, node: &Node) -> Client {
-    sandbox
-        .client(node)
-        .timeout(HANG_TIMEOUT)
-        .connect()
-        .await
-        .unwrap()
+    connect(sandbox.client(node)).await
 }
 
 /// Checks a key and returns `(limit, remaining, allowed)`.

@@ -12,7 +12,8 @@ const BOB: &str = "bob-0123456789ab";
 pub(crate) struct RedisConnection(BufReader<TcpStream>);
 
 impl RedisConnection {
-    /// The node must log JSON.
+    /// The node must log JSON. The port has a fixed timeout of two seconds, so a test whose policy
+    /// can have a window of a minute should use one. Its checks then wait for no sync.
     pub(crate) fn open(node: &Node) -> Self {
         let address = logged_address(node, "serving the Redis protocol");
         Self(BufReader::new(TcpStream::connect(address).unwrap()))
@@ -46,13 +47,13 @@ pub(crate) fn reload(node: &Node) -> bool {
 
 #[tokio::test]
 async fn sighup_adds_changes_and_revokes_tokens_also_on_open_connections() {
-    let sandbox = Sandbox::new("[policy.api]\nlimit = \"100/hour\"\n");
+    let sandbox = Sandbox::new("[policy.api]\nlimit = \"100/min\"\n");
     fs::write(sandbox.policies().with_file_name("alice"), ALICE).unwrap();
     fs::write(sandbox.policies().with_file_name("bob"), BOB).unwrap();
     let set_tokens = |entries: &str| {
         sandbox.write_settings(&format!(
             "[resp]\nlisten = '127.0.0.1:0'\n[log]\nformat = 'json'\n\
-             [http]\nlisten = '127.0.0.1:0'\ntimeout = '1min'\ntokens = [{entries}]\n"
+             [http]\nlisten = '127.0.0.1:0'\ntokens = [{entries}]\n"
         ));
     };
     set_tokens("");

@@ -9,7 +9,7 @@ use distributed_rate_limiter::{Client, ConnectError, Credentials, Role};
 use rcgen::{BasicConstraints, CertificateParams, DnType, DnValue, IsCa, KeyPair, KeyUsagePurpose};
 
 use crate::cli::ctl::{command, text};
-use crate::support::{Cluster, HANG_TIMEOUT, Node, Sandbox, eventually};
+use crate::support::{self, Cluster, HANG_TIMEOUT, Node, Sandbox, eventually};
 
 const POLICIES: &str = "[policy.api]\nlimit = \"5/hour\"\n";
 const RELOADED: &str = "reloaded the revocation list";
@@ -230,7 +230,7 @@ async fn expiry_closes_the_connections_of_admins_but_not_those_of_nodes() {
             )
             .unwrap();
             let credentials = Credentials::load(&brief, role).ok()?;
-            let builder = sandbox.client(&node).tls(credentials).timeout(HANG_TIMEOUT);
+            let builder = sandbox.client(&node).tls(credentials);
             builder.connect_admin().await.ok()
         };
         if let (Some(peer), Some(admin)) = (open(Role::Node).await, open(Role::Admin).await) {
@@ -251,8 +251,7 @@ async fn a_change_with_a_node_certificate_is_audited() {
     let sandbox = Sandbox::new(POLICIES);
     let mut node = sandbox.start();
     let credentials = Credentials::load(sandbox.certs(), Role::Node).unwrap();
-    let builder = sandbox.client(&node).tls(credentials).timeout(HANG_TIMEOUT);
-    let client = builder.connect().await.unwrap();
+    let client = support::connect(sandbox.client(&node).tls(credentials)).await;
     client.reset("api", "acme").await.unwrap();
     node.stop();
     node.log().wait_for_end();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use distributed_rate_limiter::policy::Limit;
 
 use crate::support::{
-    Fifo, HANG_TIMEOUT, Load, Node, Sandbox, Workload, eventually, field, free_address, ratelimitd,
+    Fifo, Load, Node, Sandbox, Workload, connect, eventually, field, free_address, ratelimitd,
     violations, wrap_command,
 };
 
@@ -36,12 +36,7 @@ format = \"json\"
 async fn grants_survive_shutdowns_under_load() {
     let sandbox = Sandbox::new(POLICIES);
     let mut node = sandbox.start();
-    let client = sandbox
-        .client(&node)
-        .timeout(Duration::from_secs(2))
-        .connect()
-        .await
-        .unwrap();
+    let client = connect(sandbox.client(&node)).await;
     let policies = &["process", "fsync"];
     let workload = Workload {
         policies,
@@ -100,8 +95,7 @@ fn a_hung_client_does_not_delay_shutdown() {
         .enable_all()
         .build()
         .unwrap();
-    let connect = sandbox.client(&node).timeout(HANG_TIMEOUT).connect();
-    let client = frozen.block_on(connect).unwrap();
+    let client = frozen.block_on(connect(sandbox.client(&node)));
     let _decision = frozen
         .block_on(async { client.check("process", "user-7").await })
         .unwrap();
@@ -251,8 +245,7 @@ fn a_second_signal_stops_at_once() {
         .enable_all()
         .build()
         .unwrap();
-    let connect = sandbox.client(&node).timeout(HANG_TIMEOUT).connect();
-    let _client = frozen.block_on(connect).unwrap();
+    let _client = frozen.block_on(connect(sandbox.client(&node)));
     node.signal("TERM");
     assert!(
         node.log()

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::cli::ctl;
 use crate::resp::{RedisConnection, reload};
 use crate::support::http::{self, Reply};
-use crate::support::{Log, Node, bin_dir, eventually, ratelimitd};
+use crate::support::{Log, Node, bin_dir, eventually, ratelimitd, set_long_timeouts};
 
 /// Runs `start` in `dir`, on free ports.
 fn spawn(dir: &Path, arguments: &[&str]) -> (Node, Log) {
@@ -26,7 +26,7 @@ fn spawn_command(mut command: Command, dir: &Path) -> (Node, Log) {
     command.current_dir(dir);
     command.env("RATELIMITD_LISTEN", "localhost:0");
     command.env("RATELIMITD_HTTP_LISTEN", "localhost:0");
-    command.env("RATELIMITD_HTTP_TIMEOUT", "1min");
+    set_long_timeouts(&mut command);
     command.env("RATELIMITD_STORAGE_MIN_FREE_SPACE", "0B");
     Node::spawn_with_stdout(command, ([127, 0, 0, 1], 0).into())
 }

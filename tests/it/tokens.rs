@@ -17,9 +17,7 @@ struct Setup(Sandbox);
 
 impl Setup {
     fn new() -> Self {
-        // The Redis port has a fixed timeout, so no check may wait for a sync.
-        let policies = "policy.api = { limit = '100/hour', durability = 'process' }";
-        let setup = Self(Sandbox::new(policies));
+        let setup = Self(Sandbox::new("policy.api.limit = '100/min'"));
         fs::write(setup.file("alice"), ALICE).unwrap();
         fs::write(setup.file("bob"), BOB).unwrap();
         setup
@@ -33,7 +31,7 @@ impl Setup {
     fn configure(&self, settings: &str) {
         self.0.write_settings(&format!(
             "[resp]\nlisten = '127.0.0.1:0'\n[log]\nformat = 'json'\n\
-             [http]\nlisten = '127.0.0.1:0'\ntimeout = '1min'\n{settings}\n"
+             [http]\nlisten = '127.0.0.1:0'\n{settings}\n"
         ));
     }
 
@@ -88,7 +86,7 @@ fn a_node_stays_closed_until_its_settings_say_that_it_is_open() {
 fn a_public_port_is_open_only_while_the_settings_say_so() {
     let setup = Setup::new();
     let configure = |settings: &str| {
-        let public = "log.format = 'json'\n[http]\nlisten = ':0'\ntimeout = '1min'";
+        let public = "log.format = 'json'\n[http]\nlisten = ':0'";
         setup.0.write_settings(&format!("{public}\n{settings}\n"));
     };
     configure("");
@@ -322,7 +320,6 @@ fn the_guide_to_deploying_a_cluster_ends_with_closed_nodes() {
     command.env("RATELIMITD_LISTEN", "127.0.0.1:0");
     command.env("RATELIMITD_HTTP_LISTEN", "127.0.0.1:0");
     command.env("RATELIMITD_HTTP_PROBE_LISTEN", "127.0.0.1:0");
-    command.env("RATELIMITD_HTTP_TIMEOUT", "1min");
     let node = Node::start(command);
 
     let address = logged_address(&node, "serving HTTP");

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::UdpSocket;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Output;
-use std::time::Duration;
 
 use distributed_rate_limiter::config::PolicyFile;
 use distributed_rate_limiter::node::{Node, NodeOptions};
@@ -15,7 +14,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::ctl::{command, ctl, json_of, text};
-use crate::support::eventually;
+use crate::support::{HANG_TIMEOUT, eventually};
 
 /// An in-memory node, with certificates created by `ratelimitctl certs`.
 pub(crate) struct InProcessNode {
@@ -80,7 +79,7 @@ impl InProcessNode {
 
     /// Shuts the node down cleanly.
     pub(crate) fn stop(self) {
-        self.node.stop(Duration::from_secs(30)).unwrap();
+        self.node.stop(HANG_TIMEOUT).unwrap();
     }
 
     /// Returns a `ratelimitctl` command whose environment points at this node.

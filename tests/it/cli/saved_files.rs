@@ -75,7 +75,7 @@ fn a_node_reads_all_its_files_with_a_byte_order_mark() {
         let token_file = sandbox.policies().with_file_name("alice");
         fs::write(&token_file, TOKEN).unwrap();
         sandbox.write_settings(
-            "[log]\nformat = 'json'\n[http]\nlisten = '127.0.0.1:0'\ntimeout = '1min'\n\
+            "[log]\nformat = 'json'\n[http]\nlisten = '127.0.0.1:0'\n\
              tokens = [{ file = 'alice', role = 'client' }]\n",
         );
         let certificates =

@@ -1,17 +1,16 @@
 //! Atomic checks.
 
-use std::time::Duration;
-
 use distributed_rate_limiter::testing::Server;
 use distributed_rate_limiter::{Limit, Policy};
 use futures_util::future::join_all;
+
+use crate::support::{client_of, connect};
 
 #[tokio::test]
 async fn hundreds_of_concurrent_calls_can_share_keys() {
     let limit: Limit = "100000/min".parse().unwrap();
     let server = Server::start([("api", Policy::new(limit))]).unwrap();
-    let client = server.client().timeout(Duration::from_secs(60));
-    let client = client.connect().await.unwrap();
+    let client = connect(client_of(&server)).await;
     let calls = (0..500).map(|n| {
         let keys = if n % 2 == 0 { ["a", "b"] } else { ["b", "a"] };
         client.check_all(keys.map(|key| ("api", key, 1)))
@@ -39,8 +38,7 @@ async fn assert_address_is_not_drained(user_limit: u64, callers: u32, requests: 
     let policy = |limit: &str| Policy::new(limit.parse::<Limit>().unwrap());
     let user = policy(&format!("{user_limit}/hour"));
     let server = Server::start([("user", user), ("address", policy("1000/hour"))]).unwrap();
-    let client = server.client().timeout(Duration::from_secs(60));
-    let client = client.connect().await.unwrap();
+    let client = connect(client_of(&server)).await;
     let is_allowed = async |user| {
         let checks = [("user", user), ("address", "192.0.2.1")];
         client.check_all(checks).await.unwrap().allowed

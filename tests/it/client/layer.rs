@@ -29,6 +29,8 @@ use tracing::{Dispatch, Level};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 
+use crate::support::{client_of, connect, connected};
+
 const API_KEY: HeaderKey = HeaderKey::new(HeaderName::from_static("x-api-key"));
 
 /// Counts its calls and responds with 200. It panics if it is called before it is ready.
@@ -72,8 +74,7 @@ impl<B, S: Service<Request<()>, Response = Response<B>, Error = Infallible>> Tes
 async fn start() -> (Server, Client) {
     let policy = |limit: &str| Policy::new(limit.parse::<Limits>().unwrap());
     let server = Server::start([("api", policy("2/min")), ("other", policy("1/min"))]).unwrap();
-    let builder = server.client().timeout(Duration::from_secs(60));
-    let client = builder.connect().await.unwrap();
+    let client = connect(client_of(&server)).await;
     (server, client)
 }
 
@@ -132,8 +133,7 @@ async fn an_unlimited_key_has_no_quota_and_a_blocked_one_has_no_permits() {
     let mut policy = Policy::new(Limits::BLOCKED);
     policy.exact.insert("partner".into(), Limits::UNLIMITED);
     let server = Server::start([("api", policy)]).unwrap();
-    let builder = server.client().timeout(Duration::from_secs(60));
-    let layer = RateLimitLayer::new(builder.connect().await.unwrap(), "api", API_KEY);
+    let layer = RateLimitLayer::new(connect(client_of(&server)).await, "api", API_KEY);
     let mut service = layer.layer(CountingService::default());
     assert_eq!(
         summary(&mut service, Some("partner")).await,
@@ -359,8 +359,7 @@ async fn a_blocked_request_is_shown_no_permits_of_any_policy_or_layer() {
     let closed = Policy::new(Limits::BLOCKED);
     let server =
         Server::start([("outer", open.clone()), ("team", open), ("user", closed)]).unwrap();
-    let builder = server.client().timeout(Duration::from_secs(60));
-    let client = builder.connect().await.unwrap();
+    let client = connect(client_of(&server)).await;
     let inner = RateLimitLayer::new(client.clone(), "team", GlobalKey).also("user", GlobalKey);
     let mut service = RateLimitLayer::new(client, "outer", GlobalKey)
         .layer(inner.layer(CountingService::default()));
@@ -490,8 +489,7 @@ async fn limits_can_depend_on_the_request() {
         .insert("api".to_owned(), Policy::new(free));
     policies.allow_inline_limits = true;
     let server = Server::start_with(&policies, |_| {}).unwrap();
-    let builder = server.client().timeout(Duration::from_secs(60));
-    let client = builder.connect().await.unwrap();
+    let client = connect(client_of(&server)).await;
     let layer = RateLimitLayer::new(client, "api", API_KEY).limits(|request| {
         (request.headers["x-api-key"] == "pro").then(|| "2/hour".parse().unwrap())
     });
@@ -602,9 +600,8 @@ async fn a_flood_of_one_denied_key_is_counted_by_the_node_and_never_fails_open()
         policy.on_failure = OnFailure::Allow;
         policy.block_for = block_for;
         let server = Server::start([("api", policy)]).unwrap();
-        let builder = server.client().timeout(Duration::from_secs(60));
-        let builder = builder.on_unavailable(OnUnavailable::Allow);
-        let layer = RateLimitLayer::new(builder.connect().await.unwrap(), "api", GlobalKey);
+        let builder = client_of(&server).on_unavailable(OnUnavailable::Allow);
+        let layer = RateLimitLayer::new(connect(builder).await, "api", GlobalKey);
 
         let inner = CountingService::default();
         let callers = (0..CALLERS).map(async |_| {
@@ -616,10 +613,8 @@ async fn a_flood_of_one_denied_key_is_counted_by_the_node_and_never_fails_open()
         join_all(callers).await;
 
         assert_eq!(inner.calls.load(Ordering::Relaxed), 2, "{block_for:?}");
-        let builder = server
-            .client()
-            .tls(server.credentials(Role::Admin).unwrap());
-        let admin = builder.connect_admin().await.unwrap();
+        let builder = client_of(&server).tls(server.credentials(Role::Admin).unwrap());
+        let admin = connected(async || builder.clone().connect_admin().await).await;
         let hot_keys = admin.hot_keys(Some("api")).await.unwrap();
         let denials: u64 = hot_keys.denied.iter().map(|key| key.count).sum();
         assert_eq!(denials, CALLERS * REQUESTS_PER_CALLER - 2, "{block_for:?}");

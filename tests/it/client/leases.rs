@@ -8,14 +8,14 @@ use distributed_rate_limiter::testing::Server;
 use distributed_rate_limiter::{Client, KeyOverride, Limits, Policy, Role, Source};
 use futures_util::future::join_all;
 
+use crate::support::{client_of, connect};
+
 /// Starts a node whose policy `api` has these limits. Returns it and an admin that uses leases.
 async fn start(limits: &str) -> (Server, Client) {
     let policy = Policy::new(limits.parse::<Limits>().unwrap());
     let server = Server::start([("api", policy)]).unwrap();
     let credentials = server.credentials(Role::Admin).unwrap();
-    let builder = server.client().tls(credentials).leases(true);
-    let builder = builder.timeout(Duration::from_secs(60));
-    let client = builder.connect().await.unwrap();
+    let client = connect(client_of(&server).tls(credentials).leases(true)).await;
     (server, client)
 }
 
@@ -54,8 +54,8 @@ async fn closing_refunds_the_rest_of_a_lease() {
     let (server, client) = start("100000/hour").await;
     let granted = check_until_leased(&client).await;
     client.close().await.unwrap();
-    let other = server.client().timeout(Duration::from_secs(60));
-    assert_eq!(used(&other.connect().await.unwrap()).await, granted);
+    let other = connect(client_of(&server)).await;
+    assert_eq!(used(&other).await, granted);
 }
 
 #[tokio::test]
@@ -83,14 +83,10 @@ async fn each_leased_check_is_reported_once() {
     let (server, _admin) = start("100000/hour").await;
     let outcomes = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&outcomes);
-    let builder = server
-        .client()
-        .leases(true)
-        .timeout(Duration::from_secs(60))
-        .on_outcome(move |_| {
-            counter.fetch_add(1, Ordering::Relaxed);
-        });
-    let client = builder.connect().await.unwrap();
+    let builder = client_of(&server).leases(true).on_outcome(move |_| {
+        counter.fetch_add(1, Ordering::Relaxed);
+    });
+    let client = connect(builder).await;
     let granted = check_until_leased(&client).await;
     assert_eq!(outcomes.load(Ordering::Relaxed), granted);
 }

@@ -1,28 +1,24 @@
 //! Overrides, usage and concurrency limits, against a real node.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use distributed_rate_limiter::limit::LimitKind;
 use distributed_rate_limiter::listing::OverrideFilter;
 use distributed_rate_limiter::overrides::OverrideLayer;
 use distributed_rate_limiter::testing::Server;
 use distributed_rate_limiter::{
-    Client, ClientBuilder, Decision, Error, KeyOverride, Limits, Policy, Role, Source, WireError,
+    Client, Decision, Error, KeyOverride, Limits, Policy, Role, Source, WireError,
 };
+
+use crate::support::{client_of, connect};
 
 /// Starts a node whose policies `api` and `other` have these limits. Returns it and an admin.
 async fn start(limits: &str) -> (Server, Client) {
     let policy = Policy::new(limits.parse::<Limits>().unwrap());
     let server = Server::start([("api", policy.clone()), ("other", policy)]).unwrap();
     let credentials = server.credentials(Role::Admin).unwrap();
-    let admin = connect(server.client().tls(credentials)).await;
+    let admin = connect(client_of(&server).tls(credentials)).await;
     (server, admin)
-}
-
-async fn connect(builder: ClientBuilder) -> Client {
-    let builder = builder.timeout(Duration::from_secs(60));
-    builder.connect().await.unwrap()
 }
 
 fn limits(text: &str) -> KeyOverride {
@@ -140,7 +136,7 @@ async fn the_pages_list_each_override_of_each_policy_once() {
 #[tokio::test]
 async fn a_permit_that_another_client_releases_is_available_at_once() {
     let (server, holder) = start("1 concurrent").await;
-    let waiter = connect(server.client()).await;
+    let waiter = connect(client_of(&server)).await;
     let error = waiter.check("api", "user").await.unwrap_err();
     assert_eq!(error.refusal(), Some(&WireError::ReservationRequired));
 

@@ -28,7 +28,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use tower_service::Service;
 
-use crate::support::HANG_TIMEOUT;
+use crate::support::{HANG_TIMEOUT, client_of, connect};
 
 #[derive(Debug, Clone, Copy)]
 enum Style {
@@ -93,9 +93,8 @@ impl Fixture {
     async fn start() -> Self {
         let limits: Limits = "1000/hour, 1 concurrent".parse().unwrap();
         let server = Server::start([("jobs", Policy::new(limits))]).unwrap();
-        let builder = server.client().timeout(HANG_TIMEOUT);
         Self {
-            client: builder.connect().await.unwrap(),
+            client: connect(client_of(&server)).await,
             _server: server,
         }
     }
@@ -213,8 +212,7 @@ async fn a_handler_gets_the_decision_and_can_refund_its_request_once() {
     for limits in ["9/hour", "9/hour, 1 concurrent"] {
         let policy = Policy::new(limits.parse::<Limits>().unwrap());
         let server = Server::start([("user", policy.clone()), ("team", policy)]).unwrap();
-        let client = server.client().timeout(HANG_TIMEOUT).connect().await;
-        let client = client.unwrap();
+        let client = connect(client_of(&server)).await;
         let refund_twice = async |Extension(admitted): Extension<Admitted>| {
             admitted.refund().await.unwrap();
             admitted.refund().await.unwrap();
@@ -243,9 +241,8 @@ async fn the_trait_has_the_signatures_of_the_client() {
     let mut policy = Policy::new("9/hour".parse::<Limits>().unwrap());
     policy.max_pause = Some(Duration::from_secs(3600));
     let server = Server::start([("api", policy)]).unwrap();
-    let builder = server.client().timeout(HANG_TIMEOUT);
-    let builder = builder.tls(server.credentials(Role::Admin).unwrap());
-    let limiter: Arc<dyn RateLimiter> = Arc::new(builder.connect().await.unwrap());
+    let builder = client_of(&server).tls(server.credentials(Role::Admin).unwrap());
+    let limiter: Arc<dyn RateLimiter> = Arc::new(connect(builder).await);
 
     let checks = [("api", "a"), ("api", "b")];
     assert!(limiter.check_all(checks).await.unwrap().allowed);
@@ -329,14 +326,12 @@ async fn a_grpc_stream_holds_its_permit_until_it_is_cancelled() {
 async fn a_key_that_gains_a_concurrency_limit_holds_a_permit_from_its_next_request() {
     let limits: Limits = "1000/hour".parse().unwrap();
     let server = Server::start([("jobs", Policy::new(limits))]).unwrap();
-    let builder = server.client().timeout(HANG_TIMEOUT);
-    let builder = builder.tls(server.credentials(Role::Admin).unwrap());
-    let admin = builder.connect().await.unwrap();
+    let builder = client_of(&server).tls(server.credentials(Role::Admin).unwrap());
+    let admin = connect(builder).await;
 
     for keys in [&["a"][..], &["b", "c"]] {
         // A new client has not yet seen a permit under this policy.
-        let builder = server.client().timeout(HANG_TIMEOUT);
-        let client = builder.connect().await.unwrap();
+        let client = connect(client_of(&server)).await;
         let checks = || keys.iter().map(|key| Check::new("jobs", key)).collect();
         assert!(!client.admit(checks()).await.unwrap().holds_permit());
 
@@ -363,9 +358,9 @@ async fn a_permit_is_taken_at_a_cost_of_zero_and_in_shadow_mode() {
         policies.policies.insert("jobs".into(), policy);
 
         let server = Server::start_with(&policies, |_| {}).unwrap();
-        let client = server.client().timeout(HANG_TIMEOUT).connect().await;
+        let client = connect(client_of(&server)).await;
         let embedded = Limiter::open(LimiterOptions::in_memory(policies));
-        let limiters: [&dyn RateLimiter; 2] = [&client.unwrap(), &embedded.unwrap()];
+        let limiters: [&dyn RateLimiter; 2] = [&client, &embedded.unwrap()];
         for limiter in limiters {
             let admit = async |key, cost| {
                 let check = Check::new("jobs", key).cost(cost);

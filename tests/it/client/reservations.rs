@@ -11,14 +11,13 @@ use rand::RngExt;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 
-use crate::support::{HANG_TIMEOUT, seeded};
+use crate::support::{client_of, connect, seeded};
 
 #[tokio::test]
 async fn dropped_reservations_stay_counted_and_do_not_exhaust_the_open_limit() {
     let limit: Limit = "1000/min".parse().unwrap();
     let server = Server::start([("api", Policy::new(limit))]).unwrap();
-    let client = server.client().timeout(Duration::from_secs(60));
-    let client = client.connect().await.unwrap();
+    let client = connect(client_of(&server)).await;
     for _ in 0..200 {
         drop(client.reserve("api", "user", 2).await.unwrap());
     }
@@ -30,8 +29,7 @@ async fn dropped_reservations_stay_counted_and_do_not_exhaust_the_open_limit() {
 async fn a_repeated_id_gets_its_reservation_even_after_a_cached_denial() {
     let limit: Limit = "10/hour".parse().unwrap();
     let server = Server::start([("api", Policy::new(limit))]).unwrap();
-    let client = server.client().timeout(Duration::from_secs(60));
-    let client = client.denial_cache_size(100).connect().await.unwrap();
+    let client = connect(client_of(&server).denial_cache_size(100)).await;
     let reserve = async || {
         let reserved = client.reserve("api", "user", 8).id("job-1").await.unwrap();
         client.detach(reserved.reservation)
@@ -42,8 +40,7 @@ async fn a_repeated_id_gets_its_reservation_even_after_a_cached_denial() {
     while client.check("api", "user").cost(8).await.unwrap().source != Source::Cached {}
     assert_eq!(reserve().await, token);
 
-    let other = server.client().timeout(Duration::from_secs(60));
-    let other = other.connect().await.unwrap();
+    let other = connect(client_of(&server)).await;
     other.settle(&token, [3]).await.unwrap();
     let error = other.cancel(&token).await.unwrap_err();
     assert_eq!(error.refusal(), Some(&WireError::UnknownReservation));
@@ -82,8 +79,7 @@ async fn tasks_aborted_at_random_moments_hold_no_permit_and_lose_no_cost() {
     let mut rng = seeded("tasks_aborted_at_random_moments");
     let limits: Limits = "1000000/hour, 1000 concurrent".parse().unwrap();
     let server = Server::start([("api", Policy::new(limits))]).unwrap();
-    let builder = server.client().timeout(HANG_TIMEOUT);
-    let client = builder.clone().connect().await.unwrap();
+    let client = connect(client_of(&server)).await;
     let expected = Arc::new(AtomicU64::new(0));
 
     let callers = (0..200).map(|_| {
@@ -104,7 +100,7 @@ async fn tasks_aborted_at_random_moments_hold_no_permit_and_lose_no_cost() {
     try_join_all(callers).await.unwrap();
     client.close().await.unwrap();
 
-    let observer = builder.connect().await.unwrap();
+    let observer = connect(client_of(&server)).await;
     let usage = observer.usage("api", "user").await.unwrap();
     assert_eq!(usage.limits[0].used, expected.load(Ordering::Relaxed));
     assert_eq!(usage.limits[1].used, 0, "permits are still held");
