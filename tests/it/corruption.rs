@@ -158,7 +158,10 @@ async fn assert_quarantined(sandbox: &Sandbox) {
         }
     };
     assert!(granted > began_ns + SOON_NS, "granted within a window");
-    assert!(!client.check("soon", "any").await.unwrap().allowed);
+    // These are decided together, so the short window cannot pass between them.
+    let twice = client.check_batch([("soon", "twice"); 2]).await;
+    let grants = twice.iter().filter(|it| it.as_ref().unwrap().allowed);
+    assert_eq!(grants.count(), 1, "{twice:?}");
     for _ in 0..2 {
         let peek = client.peek("soon", "fresh").await.unwrap();
         assert!(

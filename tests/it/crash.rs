@@ -71,6 +71,9 @@ fn survives_kills(durability: &str) {
         node = sandbox.spawn(address);
     }
     node.wait_serving();
+    eventually("the load has been heavy enough to prove something", || {
+        load.grants() > 500 && load.denials() > 2000
+    });
     runs.push(kill_at_random(&mut node, &load, &mut random));
     let history = runtime.block_on(load.stop());
     let grants = history.grants().count();
@@ -85,10 +88,7 @@ fn survives_kills(durability: &str) {
         history.denied, history.failed
     );
     // One run in four is killed during start-up, and on a slow machine more end before a grant.
-    assert!(
-        grants > 500 && history.denied > 2000 && active_runs > KILLS / 3,
-        "the load was too light to prove anything"
-    );
+    assert!(active_runs > KILLS / 3, "too few runs have had a grant");
     for ((policy, key), granted) in &history.granted {
         let (_, limit) = LIMITS.iter().find(|(name, _)| name == policy).unwrap();
         let limit: Limit = limit.parse().unwrap();

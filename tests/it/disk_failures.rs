@@ -7,12 +7,11 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use distributed_rate_limiter::{Check, Client, Error, WireError};
-use futures_util::future::join_all;
 
 use crate::support::http::{Connection, get};
 use crate::support::{
-    Disk, HANG_TIMEOUT, Machine, NO_WATERMARK, Node, Sandbox, connect, eventually, field,
-    free_address, now_ns,
+    Disk, HANG_TIMEOUT, MAX_IN_FLIGHT, Machine, NO_WATERMARK, Node, Sandbox, connect, eventually,
+    field, free_address, now_ns,
 };
 
 const POLICIES: &str = "\
@@ -226,10 +225,8 @@ async fn a_blocked_log_does_not_affect_the_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn slow_writes_do_not_keep_new_connections_out() {
-    const CHECKS: u64 = 600;
     // The worker itself writes the grants that need no sync.
-    let policies = "[policy.api]\nlimit = \"3/hour\"\ndurability = \"process\"\n";
-    let sandbox = Sandbox::new(policies).with_workers(1);
+    let sandbox = Sandbox::new("policy.api.limit = '3/min'").with_workers(1);
     let machine = Machine::new();
     let mut command = sandbox.command(free_address(Ipv4Addr::LOCALHOST.into()));
     command.args(["--http", "127.0.0.1:0"]);
@@ -237,23 +234,33 @@ async fn slow_writes_do_not_keep_new_connections_out() {
     let node = Node::start(command);
     let line = node.log().wait_for("serving HTTP").unwrap();
     let http: SocketAddr = field(&line, "address").parse().unwrap();
-    machine.slow_down();
-
-    // 200 checks a second, each on a new connection.
-    let check = async |number: u64| {
-        tokio::time::sleep(Duration::from_millis(5 * number)).await;
-        let path = format!("/v1/check/api?key={number}");
-        let reply = Connection::open(http).await.get(&path).await.unwrap();
-        assert_eq!(reply.status, 200, "{reply:?}");
+    let writes_so_far = || -> usize {
+        let metrics = get(http, "/metrics", &[]).body;
+        let mut lines = metrics.lines();
+        let writes = lines.find_map(|line| line.strip_prefix("ratelimit_commits_total "));
+        writes.unwrap().parse().unwrap()
     };
-    join_all((0..CHECKS).map(check)).await;
+    let earlier_writes = writes_so_far();
 
-    // To keep up, a write must store the checks that have arrived during the previous one.
-    let metrics = get(http, "/metrics", &[]).body;
-    let mut lines = metrics.lines();
-    let writes = lines.find_map(|line| line.strip_prefix("ratelimit_commits_total "));
-    let writes: u64 = writes.unwrap().parse().unwrap();
-    assert!(writes <= CHECKS / 16, "{writes} writes");
+    // The node finds all connections waiting, however slowly the test opens them.
+    node.signal("STOP");
+    machine.slow_down();
+    let mut connections = Vec::new();
+    for key in 0..MAX_IN_FLIGHT {
+        let mut connection = Connection::open(http).await;
+        let check = format!("GET /v1/check/api?key={key}");
+        connection.write_request(&check, &[], "").await.unwrap();
+        connections.push(connection);
+    }
+    node.signal("CONT");
+    for mut connection in connections {
+        let reply = connection.read_reply().await.unwrap();
+        assert_eq!(reply.status, 200, "{reply:?}");
+    }
+
+    // A worker that accepted only its usual eight connections between two writes would need more.
+    let writes = writes_so_far() - earlier_writes;
+    assert!(writes <= MAX_IN_FLIGHT / 16, "{writes} writes");
 }
 
 #[test]

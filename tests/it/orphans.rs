@@ -356,6 +356,8 @@ async fn an_envoy_rule_keeps_its_policy_and_a_misspelt_one_is_reported() {
             assert_eq!(reply.status, 200, "{reply:?}");
         }
     }
+    let is_reported = || cluster.ctl(0, &["status"]).1.contains("(10 for `edge` in");
+    eventually("the domain is reported", is_reported);
 
     succeeded(cluster.ctl(0, &["block", "other", "192.0.2.1"]));
     let advice = refused(apply(&cluster, &file("api"), &[]), "instead of `other`");
@@ -363,7 +365,4 @@ async fn an_envoy_rule_keeps_its_policy_and_a_misspelt_one_is_reported() {
     follow(&cluster, &advice, export, &[("NEW", "api")]);
     succeeded(apply(&cluster, &file("api"), &["--force"]));
     assert_eq!(cluster.ctl(0, &["check", "api", "192.0.2.1"]).0, Some(1));
-
-    let is_reported = || cluster.ctl(0, &["status"]).1.contains("(10 for `edge` in");
-    eventually("the domain is reported", is_reported);
 }

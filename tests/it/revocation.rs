@@ -221,12 +221,13 @@ async fn expiry_closes_the_connections_of_admins_but_not_those_of_nodes() {
     let dir = sandbox.certs();
     let brief = dir.join("brief");
 
-    // On a busy machine, the certificates can expire before they are used.
+    // On a slow machine, the certificates expire before they are used, so each try gets longer ones.
+    let mut seconds = 1;
     let (peer, admin) = loop {
         let open = async |role| {
             certs(
                 &dir,
-                &format!("{role} brief --ca . --dir brief --force --lifetime 1s"),
+                &format!("{role} brief --ca . --dir brief --force --lifetime {seconds}s"),
             )
             .unwrap();
             let credentials = Credentials::load(&brief, role).ok()?;
@@ -236,6 +237,7 @@ async fn expiry_closes_the_connections_of_admins_but_not_those_of_nodes() {
         if let (Some(peer), Some(admin)) = (open(Role::Node).await, open(Role::Admin).await) {
             break (peer, admin);
         }
+        seconds *= 2;
     };
     wait_until_closed(&admin).await;
     node.log().wait_for("the certificate has expired").unwrap();

@@ -246,18 +246,16 @@ fn a_second_signal_stops_at_once() {
         .build()
         .unwrap();
     let _client = frozen.block_on(connect(sandbox.client(&node)));
-    node.signal("TERM");
-    assert!(
-        node.log()
-            .wait_for("stopping: finishing requests in flight")
-            .is_some()
-    );
-    node.signal("TERM");
+    // The node finds both signals waiting, so it cannot finish before the test sends the second.
+    for signal in ["STOP", "TERM", "INT", "CONT"] {
+        node.signal(signal);
+    }
     assert_eq!(node.wait(), Some(1));
+    let log = node.log().wait_for_end();
     assert!(
-        node.log().wait_for_end().contains("exiting immediately"),
-        "{}",
-        node.log().wait_for_end()
+        log.contains("stopping: finishing requests in flight"),
+        "{log}"
     );
+    assert!(log.contains("exiting immediately"), "{log}");
     sandbox.start_at(node.address()).stop();
 }

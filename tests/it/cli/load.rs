@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::ctl::{json_of, text};
 use super::online::InProcessNode;
-use crate::support::{Cut, Relay, eventually, now_ns};
+use crate::support::{Cut, HANG_TIMEOUT, Relay, as_setting, eventually, now_ns};
 
 /// Parses a history file.
 fn history(path: &Path) -> Vec<Value> {
@@ -27,54 +27,49 @@ fn send_signal(signal: &str, child: &Child) {
     assert!(status.unwrap().success());
 }
 
+/// Runs a short load of this `shape` on three keys, and asserts that its report matches its history,
+/// which it returns.
+fn run_briefly(server: &InProcessNode, shape: &str) -> Vec<Value> {
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join("history.jsonl");
+    let deadline = as_setting(HANG_TIMEOUT);
+    let line =
+        format!("debug load -p few --keys 3 -d 300ms --deadline {deadline} {shape} --history");
+    let words: Vec<_> = line.split(' ').chain(path.to_str()).collect();
+    let report = server.json(&words);
+
+    let lines = history(&path);
+    assert_eq!(report["checks"], lines.len(), "{shape}: {report}");
+    assert_eq!(report["errors"], 0, "{report}");
+    let grants = lines.iter().filter(|line| line["allowed"] == true);
+    assert_eq!(report["allowed"], grants.count(), "{report}");
+    for line in &lines {
+        assert!(line["sent_ns"].as_u64() <= line["received_ns"].as_u64());
+        assert!(line["error"].is_null(), "{line}");
+        assert_eq!(line["source"], "owner", "{line}");
+    }
+    lines
+}
+
 #[test]
 fn the_report_matches_the_history_and_no_key_exceeds_its_limit() {
     let server = InProcessNode::start(&[("few", &["5/hour"])]);
-    let dir = TempDir::new().unwrap();
-    let path = dir.path().join("history.jsonl");
+    let mut granted: BTreeMap<String, u64> = BTreeMap::new();
     for shape in [
-        &["--concurrency", "8", "--connections", "3", "--threads", "2"][..],
-        &["--concurrency", "2", "--batch", "100", "--dist", "zipf"],
-        &["--concurrency", "4", "--rate", "400"],
+        "--concurrency 8 --connections 3 --threads 2",
+        "--concurrency 2 --batch 80 --dist zipf",
+        "--concurrency 4 --rate 400",
     ] {
-        let common = [
-            "debug",
-            "load",
-            "--policy",
-            "few",
-            "--keys",
-            "3",
-            "--duration",
-            "300ms",
-            "-o",
-            "json",
-        ];
-        let file = ["--history", path.to_str().unwrap()];
-        let output = server.ctl(&[&common[..], shape, &file].concat());
-        assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
-        let report = json_of(&output);
-        let lines = history(&path);
-        assert!(!lines.is_empty());
-        assert_eq!(report["checks"], lines.len(), "{shape:?}: {report}");
-        assert_eq!(report["errors"], 0, "{report}");
-        let mut granted: BTreeMap<String, u64> = BTreeMap::new();
-        for line in &lines {
-            assert!(line["sent_ns"].as_u64() <= line["received_ns"].as_u64());
-            assert!(
-                line["error"].is_null() && line["source"] == "owner",
-                "{line}"
-            );
-            if line["allowed"] == true {
-                *granted
-                    .entry(line["key"].as_str().unwrap().to_owned())
-                    .or_default() += 1;
+        // A slow machine makes only a few checks in one run.
+        eventually("every key is used up", || {
+            let lines = run_briefly(&server, shape);
+            for line in lines.iter().filter(|line| line["allowed"] == true) {
+                let key = line["key"].as_str().unwrap().to_owned();
+                *granted.entry(key).or_default() += 1;
             }
-        }
-        assert_eq!(report["allowed"], granted.values().sum::<u64>());
-        // The first run exhausts every key, so later runs get no grants.
-        let expected = if shape.contains(&"--threads") { 15 } else { 0 };
-        assert_eq!(report["allowed"], expected, "{granted:?}");
-        assert!(granted.values().all(|permits| *permits == 5), "{granted:?}");
+            assert!(granted.values().all(|&permits| permits <= 5), "{granted:?}");
+            !lines.is_empty() && granted.values().sum::<u64>() == 15
+        });
     }
 }
 
@@ -110,9 +105,9 @@ fn assert_signal_ends_a_load(signal: &str) {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    while fs::metadata(&path).map_or(0, |file| file.len()) == 0 {
-        std::thread::yield_now();
-    }
+    eventually("the load has begun", || {
+        fs::metadata(&path).is_ok_and(|file| file.len() > 0)
+    });
     send_signal(signal, &child);
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));

@@ -200,7 +200,7 @@ fn check_accepts_inline_limits() {
 
 #[test]
 fn counts_can_be_inspected_and_reset() {
-    let server = InProcessNode::start(&[("api", &["10/min", "1000/hour"])]);
+    let server = InProcessNode::start(&[("api", &["10/hour", "1000/day"])]);
     for _ in 0..3 {
         server.json(&["check", "api", "user-7", "--cost", "2"]);
     }
@@ -212,12 +212,12 @@ fn counts_can_be_inspected_and_reset() {
             .map(|limit| limit[name].clone())
             .collect::<Vec<_>>()
     };
-    assert_eq!(of("limit"), ["10/min", "1000/hour"]);
+    assert_eq!(of("limit"), ["10/hour", "1000/day"]);
     assert_eq!(of("used"), [6, 6]);
     let page = server.ctl(&["inspect", "api", "user-7"]);
     let page = text(&page.stdout);
     assert!(
-        page.contains("10/min: 6 of 10 used") && page.contains('█'),
+        page.contains("10/hour: 6 of 10 used") && page.contains('█'),
         "{page}"
     );
     server.json(&["reset", "api", "user-7"]);
@@ -419,7 +419,7 @@ fn different_keys_look_different_in_tables() {
 
 #[test]
 fn policies_and_status_describe_the_node() {
-    let server = InProcessNode::start(&[("api", &["10/min", "1000/hour"]), ("few", &["1/s"])]);
+    let server = InProcessNode::start(&[("api", &["10/min", "1000/hour"]), ("few", &["1/min"])]);
     assert_eq!(
         server.ctl(&["check", "few", "user-7"]).status.code(),
         Some(0)

@@ -122,7 +122,7 @@ fn commands_name_unlimited_and_blocked_keys_and_grouped_addresses() {
     let policies = r#"
         allow_inline_limits = true
         policy.api.limit = "blocked"
-        policy.api.override = { partner = "unlimited", "2001:db8::/32" = "5/min" }
+        policy.api.override = { partner = "unlimited", "2001:db8::/32" = "5/hour" }
     "#;
     server.json(&["policy", "apply", "--yes", &file(&dir, "next", policies)]);
     for command in ["check", "usage", "inspect"] {

@@ -8,7 +8,7 @@ use crate::support::{client_of, connect};
 
 #[tokio::test]
 async fn hundreds_of_concurrent_calls_can_share_keys() {
-    let limit: Limit = "100000/min".parse().unwrap();
+    let limit: Limit = "100000/hour".parse().unwrap();
     let server = Server::start([("api", Policy::new(limit))]).unwrap();
     let client = connect(client_of(&server)).await;
     let calls = (0..500).map(|n| {

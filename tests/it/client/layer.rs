@@ -73,7 +73,7 @@ impl<B, S: Service<Request<()>, Response = Response<B>, Error = Infallible>> Tes
 
 async fn start() -> (Server, Client) {
     let policy = |limit: &str| Policy::new(limit.parse::<Limits>().unwrap());
-    let server = Server::start([("api", policy("2/min")), ("other", policy("1/min"))]).unwrap();
+    let server = Server::start([("api", policy("2/hour")), ("other", policy("1/hour"))]).unwrap();
     let client = connect(client_of(&server)).await;
     (server, client)
 }
@@ -99,18 +99,29 @@ async fn send<B: TestBody>(
     Response::from_parts(head, String::from_utf8(body.into()).unwrap())
 }
 
+/// The value of a header, which is empty if the response lacks it.
+fn header_of<'a>(response: &'a Response<String>, name: &str) -> &'a str {
+    let value = response.headers().get(name);
+    value.map_or("", |value| value.to_str().unwrap())
+}
+
 /// Sends a request and returns its status, `RateLimit`, `RateLimit-Policy` and `Retry-After`. Times
 /// that depend on the clock are checked and replaced with `_`.
 async fn summary<B: TestBody>(service: &mut impl TestService<B>, key: Option<&str>) -> [String; 4] {
     let response = send(service, key.map(|key| ("x-api-key", key)).as_slice()).await;
     let header = |name: &str| {
-        let value = response.headers().get(name);
-        let text = value.map_or("", |value| value.to_str().unwrap());
+        let text = header_of(&response, name);
         let Some((prefix, rest)) = text.rsplit_once("t=") else {
             return text.to_owned();
         };
         let (seconds, _) = rest.split_once(";a=").unwrap();
-        assert!((59..=62).contains(&seconds.parse().unwrap()), "{text}");
+        // A block has no end, and announces a minute. Every other key has a window of an hour.
+        let is_blocked = header_of(&response, "ratelimit-policy").ends_with("q=0");
+        let expected = if is_blocked { 60..=60 } else { 3540..=3720 };
+        assert!(
+            expected.contains(&seconds.parse::<u64>().unwrap()),
+            "{text}"
+        );
         format!("{prefix}t=_")
     };
     let status = response.status().as_str().to_owned();
@@ -153,7 +164,7 @@ async fn requests_are_limited_by_key_and_rejected_without_a_valid_one() {
         ..CountingService::default()
     };
     let mut service = RateLimitLayer::new(client, "api", API_KEY).layer(inner.clone());
-    let policy = "\"api\";q=2;w=60";
+    let policy = "\"api\";q=2;w=3600";
     let too_long = "k".repeat(300);
     for (key, expected) in [
         (Some("a"), ["200", "\"api\";r=1;t=_", policy, ""]),
@@ -228,10 +239,13 @@ async fn cost_policy_and_exemption_can_depend_on_the_request() {
         .skip_if(move |request| has_key(request, "staff"))
         .layer(CountingService::default());
     for (key, expected) in [
-        ("heavy", ["200", "\"api\";r=0;t=_", "\"api\";q=2;w=60", ""]),
+        (
+            "heavy",
+            ["200", "\"api\";r=0;t=_", "\"api\";q=2;w=3600", ""],
+        ),
         (
             "trial",
-            ["200", "\"other\";r=0;t=_", "\"other\";q=1;w=60", ""],
+            ["200", "\"other\";r=0;t=_", "\"other\";q=1;w=3600", ""],
         ),
         ("staff", ["200", "", "", ""]),
     ] {
@@ -336,7 +350,7 @@ async fn a_denial_names_its_limit_and_the_hook_gets_its_policy_and_key() {
     let response = send(&mut service, &alice).await;
     let message = response.body();
     assert!(
-        message.starts_with("Rate limit exceeded: 1/min. Retry in "),
+        message.starts_with("Rate limit exceeded: 1/hour. Retry in "),
         "{message}"
     );
     assert_eq!(
@@ -413,7 +427,7 @@ async fn nested_layers_each_report_their_own_limit() {
         assert_eq!(values("ratelimit"), ["\"other\";r=0", outer]);
         assert_eq!(
             values("ratelimit-policy"),
-            ["\"other\";q=1;w=60", "\"api\";q=2;w=60"]
+            ["\"other\";q=1;w=3600", "\"api\";q=2;w=3600"]
         );
         assert_eq!(values("retry-after").len(), retry_headers);
     }
@@ -443,7 +457,7 @@ async fn several_policies_are_counted_all_or_not_at_all() {
         let response = send(&mut service, &[("x-api-key", key)]).await;
         assert_eq!(response.status(), status, "{key}");
         let headers = response.headers();
-        let policies = "\"api\";q=2;w=60, \"other\";q=1;w=60";
+        let policies = "\"api\";q=2;w=3600, \"other\";q=1;w=3600";
         assert_eq!(headers["ratelimit-policy"], policies);
         assert_eq!(headers.contains_key("retry-after"), status == 429);
     }

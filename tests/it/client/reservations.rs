@@ -15,7 +15,7 @@ use crate::support::{client_of, connect, seeded};
 
 #[tokio::test]
 async fn dropped_reservations_stay_counted_and_do_not_exhaust_the_open_limit() {
-    let limit: Limit = "1000/min".parse().unwrap();
+    let limit: Limit = "1000/hour".parse().unwrap();
     let server = Server::start([("api", Policy::new(limit))]).unwrap();
     let client = connect(client_of(&server)).await;
     for _ in 0..200 {
