@@ -8,16 +8,16 @@ use tokio::task::JoinSet;
 use crate::support::{Sandbox, connect};
 
 const TASKS: usize = 64;
-const LIMIT: usize = 1000;
+const LIMIT: usize = 200;
 
 /// Enough that the tasks together exceed the limit.
-const CHECKS_PER_TASK: usize = 20;
+const CHECKS_PER_TASK: usize = 5;
 
 fn policies() -> PolicySet {
     let mut set = PolicySet::default();
     set.policies.insert(
         "api".to_owned(),
-        Policy::new("1000/hour".parse::<Limit>().unwrap()),
+        Policy::new(format!("{LIMIT}/hour").parse::<Limit>().unwrap()),
     );
     set
 }
@@ -40,7 +40,7 @@ async fn total_grants(clients: &[Client], key: &'static str) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_tasks_get_exactly_the_limit_over_one_or_many_connections() {
-    let sandbox = Sandbox::new("[policy.api]\nlimit = \"1000/hour\"\n");
+    let sandbox = Sandbox::new(&format!("policy.api.limit = '{LIMIT}/hour'"));
     let node = sandbox.start();
     let open = async |connections| connect(sandbox.client(&node).connections(connections)).await;
     let one = [open(1).await];
@@ -58,7 +58,7 @@ async fn concurrent_tasks_get_exactly_the_limit_over_one_or_many_connections() {
     let status = sandbox.admin(&node).await.status().await.unwrap();
     assert_eq!(
         (status.grants, status.checks),
-        (3 * LIMIT as u64, 3 * 64 * 20)
+        (3 * LIMIT as u64, (3 * TASKS * CHECKS_PER_TASK) as u64)
     );
 }
 

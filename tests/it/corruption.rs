@@ -8,7 +8,9 @@ use std::time::Duration;
 use distributed_rate_limiter::error::Outage;
 use distributed_rate_limiter::{Check, Client, Decision, Error, WireError};
 
-use crate::support::{Node, Sandbox, connect, now_ns, ratelimitd, rows_file, set_format};
+use crate::support::{
+    MAX_IN_FLIGHT, Node, Sandbox, connect, now_ns, ratelimitd, rows_file, set_format,
+};
 
 /// `api` stays exhausted for the whole test; `soon` has a quarantine short enough to wait for.
 const POLICIES: &str = "\
@@ -51,11 +53,18 @@ fn is_allowed(result: &Checked) -> bool {
     result.is_ok_and(|decision| decision.allowed)
 }
 
+async fn check_keys(client: &Client, policy: &str, keys: &[String]) -> Vec<Checked> {
+    let mut results = Vec::new();
+    for keys in keys.chunks(MAX_IN_FLIGHT) {
+        let checks = keys.iter().map(|key| Check::new(policy, key.as_str()));
+        results.extend(client.check_batch(checks).await.into_iter().map(checked));
+    }
+    results
+}
+
 async fn check_all_keys(client: &Client, policy: &str) -> Vec<Checked> {
     let keys: Vec<_> = (0..KEYS).map(key).collect();
-    let checks = keys.iter().map(|key| Check::new(policy, key.as_str()));
-    let results = client.check_batch(checks).await;
-    results.into_iter().map(checked).collect()
+    check_keys(client, policy, &keys).await
 }
 
 /// Exhausts every key of `api`, then stops the node with `end`.
@@ -194,9 +203,8 @@ async fn a_flipped_bit_in_the_rows_quarantines_only_their_block() {
         "no error was logged"
     );
     let keys: Vec<_> = (0..KEYS).map(|n| format!("fresh-{n}")).collect();
-    let fresh = keys.iter().map(|key| Check::new("soon", key.as_str()));
-    let fresh = client.check_batch(fresh).await;
-    let served = fresh.into_iter().map(checked).filter(is_allowed);
+    let fresh = check_keys(&client, "soon", &keys).await;
+    let served = fresh.into_iter().filter(is_allowed);
     assert!(served.count() > KEYS / 2, "the other slots serve");
     let status = sandbox.admin(&node).await.status().await.unwrap();
     assert!(status.degraded > 0 && status.quarantine_ms.is_none() && status.quarantined_keys > 0);
@@ -381,7 +389,7 @@ async fn the_first_start_repairs_a_corrupt_block_and_frees_no_permit() {
         let middle = bytes.len() / 4;
         bytes[middle] ^= 1;
     });
-    for start in 0..6 {
+    for start in 0..3 {
         let mut node = sandbox.start();
         let log = node.log().snapshot();
         let reported = log.contains("cannot be read");

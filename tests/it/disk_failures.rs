@@ -22,8 +22,6 @@ limit = \"3/hour\"
 on_failure = \"allow\"
 ";
 
-const BATCH: usize = 1000;
-
 async fn client(sandbox: &Sandbox, node: &Node) -> Client {
     connect(sandbox.client(node).connections(1)).await
 }
@@ -34,7 +32,9 @@ async fn check_until_full(client: &Client) -> Vec<String> {
     let mut granted = Vec::new();
     for batch in 0.. {
         assert!(now_ns() < deadline_ns, "the disk never got full");
-        let keys: Vec<_> = (0..BATCH).map(|n| format!("key-{batch}-{n}")).collect();
+        let keys: Vec<_> = (0..MAX_IN_FLIGHT)
+            .map(|n| format!("key-{batch}-{n}"))
+            .collect();
         let checks = keys
             .iter()
             .map(|key| Check::new("api", key.as_str()).cost(3));
@@ -114,7 +114,7 @@ async fn a_full_disk_stops_grants_and_loses_no_count() {
     disk.free_space();
     let node = sandbox.start();
     let api_client = client(&sandbox, &node).await;
-    for keys in granted.chunks(BATCH) {
+    for keys in granted.chunks(MAX_IN_FLIGHT) {
         let checks = keys.iter().map(|key| Check::new("api", key.as_str()));
         for (key, result) in keys.iter().zip(api_client.check_batch(checks).await) {
             let decision = result.unwrap();

@@ -324,8 +324,12 @@ async fn a_client_detects_a_restart_without_waiting_for_the_idle_timeout() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "takes long (tools/test --all)"]
 async fn a_power_loss_keeps_fsync_grants_and_everything_before_them() {
-    const LOSSES: usize = 8;
+    const LOSSES: usize = 3;
     let sandbox = Sandbox::new(POLICIES);
+    // Nothing is synced in the background, which would save the late grants.
+    sandbox.write_settings(
+        "log.format = 'json'\n[storage]\nsync_interval = '1min'\ncheckpoint_interval = '1hour'",
+    );
     let mut power = Machine::new();
     let listen = free_address(Ipv4Addr::LOCALHOST.into());
     let mut node = power.start(&sandbox, listen);

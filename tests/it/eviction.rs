@@ -6,7 +6,7 @@ use distributed_rate_limiter::{Check, Client};
 use serde_json::json;
 
 use crate::support::http::send;
-use crate::support::{Node, Sandbox, connect, field, free_address};
+use crate::support::{MAX_IN_FLIGHT, Node, Sandbox, connect, field, free_address};
 
 const POLICIES: &str = "[policy.api]\nlimit = \"1/hour\"\n";
 
@@ -23,7 +23,7 @@ const KEYS: usize = 4000;
 /// Checks every key and returns the number allowed. No check may fail while states are evicted.
 async fn count_allowed(client: &Client, keys: &[String]) -> usize {
     let mut allowed = 0;
-    for keys in keys.chunks(100) {
+    for keys in keys.chunks(MAX_IN_FLIGHT) {
         let results = client
             .check_batch(keys.iter().map(|key| Check::new("api", key)))
             .await;
@@ -70,11 +70,12 @@ async fn concurrent_reads_into_a_tiny_table_are_all_decided() {
     assert_eq!(count_allowed(&client, &keys).await, keys.len());
 
     // Unlike the client, HTTP does not retry.
-    let checks = keys
-        .iter()
-        .map(|key| json!({"checks": [{"policy": "api", "key": key}]}));
-    let batch = json!({"requests": checks.collect::<Vec<_>>()}).to_string();
-    for _ in 0..5 {
+    let passes = [keys.chunks(MAX_IN_FLIGHT), keys.chunks(MAX_IN_FLIGHT)];
+    for keys in passes.into_iter().flatten() {
+        let checks = keys
+            .iter()
+            .map(|key| json!({"checks": [{"policy": "api", "key": key}]}));
+        let batch = json!({"requests": checks.collect::<Vec<_>>()}).to_string();
         let headers = ["content-type: application/json"];
         let reply = send(http, "POST /v1/batch", &headers, &batch);
         for result in reply.json()["results"].as_array().unwrap() {

@@ -4,7 +4,9 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
-use crate::support::{Node, Sandbox, connect, eventually, field, now_ns, wrap_command};
+use crate::support::{
+    MAX_IN_FLIGHT, Node, Sandbox, connect, eventually, field, now_ns, wrap_command,
+};
 
 const POLICY: &str = "[policy.api]\nlimit = \"1000000/min\"\n";
 
@@ -134,7 +136,9 @@ fn a_low_open_file_limit_reduces_connections_and_leaves_files_for_storage() {
     // Enough writes make the storage open another WAL file.
     let before = newest_file(&sandbox);
     eventually("the storage has opened a new file", || {
-        expect_checks(&mut kept, 1000);
+        for _ in 0..6 {
+            expect_checks(&mut kept, MAX_IN_FLIGHT);
+        }
         newest_file(&sandbox) > before
     });
     let refused = "connection refused: max_connections";

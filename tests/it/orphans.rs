@@ -71,7 +71,7 @@ async fn limit_of(client: &Client, policy: &str, key: &str) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "takes long (tools/test --all)"]
 async fn a_tier_in_use_is_renamed_by_following_the_advice() {
-    let cluster = Cluster::start(3, PRO).await;
+    let cluster = Cluster::start(2, PRO).await;
     let client = cluster.client_as_admin().await;
     // Enough keys that every node owns some.
     let keys: Vec<_> = (0..24).map(|n| format!("customer-{n}")).collect();

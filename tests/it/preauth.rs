@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use crate::idle_connections::raise_open_file_limit;
 use crate::resp::{RedisConnection, logged_address};
-use crate::support::{HANG_TIMEOUT, Node, Production, Sandbox, http};
+use crate::support::{HANG_TIMEOUT, MAX_IN_FLIGHT, Node, Production, Sandbox, http};
 
 const TOKEN: &str = "alice-0123456789";
 const AUTHORIZATION: &str = "Authorization: Bearer alice-0123456789";
@@ -212,12 +212,15 @@ async fn a_thousand_clients_that_reconnect_at_once_all_get_in() {
         strangers.push(hold_open(host, address, b"").await);
     }
 
-    let clients = join_all((0..1000).map(|_| http::Connection::open(address))).await;
-    let checks = clients.into_iter().map(async |mut client| {
-        let reply = client.send("GET /v1/check/api?key=k", &[AUTHORIZATION], "");
-        reply.await.unwrap().status
-    });
-    assert_eq!(join_all(checks).await, [200; 1000]);
+    let mut clients = join_all((0..1000).map(|_| http::Connection::open(address))).await;
+    for clients in clients.chunks_mut(MAX_IN_FLIGHT) {
+        let checks = clients
+            .iter_mut()
+            .map(|client| client.send("GET /v1/check/api?key=k", &[AUTHORIZATION], ""));
+        for reply in join_all(checks).await {
+            assert_eq!(reply.unwrap().status, 200);
+        }
+    }
 
     let oldest = timeout(HANG_TIMEOUT, strangers[0].read_u8()).await;
     assert!(oldest.expect("the oldest connection is closed").is_err());

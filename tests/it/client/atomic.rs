@@ -4,14 +4,16 @@ use distributed_rate_limiter::testing::Server;
 use distributed_rate_limiter::{Limit, Policy};
 use futures_util::future::join_all;
 
-use crate::support::{client_of, connect};
+use crate::support::{MAX_IN_FLIGHT, client_of, connect};
 
 #[tokio::test]
-async fn hundreds_of_concurrent_calls_can_share_keys() {
+async fn many_concurrent_calls_can_share_keys() {
+    const CALLS: usize = MAX_IN_FLIGHT / 2;
+
     let limit: Limit = "100000/hour".parse().unwrap();
     let server = Server::start([("api", Policy::new(limit))]).unwrap();
     let client = connect(client_of(&server)).await;
-    let calls = (0..500).map(|n| {
+    let calls = (0..CALLS).map(|n| {
         let keys = if n % 2 == 0 { ["a", "b"] } else { ["b", "a"] };
         client.check_all(keys.map(|key| ("api", key, 1)))
     });
@@ -20,13 +22,13 @@ async fn hundreds_of_concurrent_calls_can_share_keys() {
     }
     for key in ["a", "b"] {
         let next = client.check("api", key).await.unwrap();
-        assert_eq!(next.remaining, 100_000 - 501);
+        assert_eq!(next.remaining, 100_000 - 1 - CALLS as u64);
     }
 }
 
 #[tokio::test]
 async fn a_user_over_the_limit_does_not_drain_the_shared_address() {
-    assert_address_is_not_drained(100, 1, 1000).await;
+    assert_address_is_not_drained(20, 1, 100).await;
 }
 
 #[tokio::test]

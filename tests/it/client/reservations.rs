@@ -11,7 +11,7 @@ use rand::RngExt;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 
-use crate::support::{client_of, connect, seeded};
+use crate::support::{MAX_IN_FLIGHT, client_of, connect, seeded};
 
 #[tokio::test]
 async fn dropped_reservations_stay_counted_and_do_not_exhaust_the_open_limit() {
@@ -82,7 +82,7 @@ async fn tasks_aborted_at_random_moments_hold_no_permit_and_lose_no_cost() {
     let client = connect(client_of(&server)).await;
     let expected = Arc::new(AtomicU64::new(0));
 
-    let callers = (0..200).map(|_| {
+    let callers = (0..MAX_IN_FLIGHT).map(|_| {
         let cost = rng.random_range(0..5);
         let last_stage = rng.random_range(1..=4);
         let further_turns = rng.random_range(0..3);
