@@ -9,6 +9,8 @@ use distributed_rate_limiter::config::PolicyFile;
 use distributed_rate_limiter::node::{Node, NodeOptions};
 use distributed_rate_limiter::policy::{Limit, Limits, Policy, PolicySet};
 use distributed_rate_limiter::{Credentials, Role};
+use ratelimit_transport::atomic_file::IfExists;
+use ratelimit_transport::certs::CertificateAuthority;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -16,7 +18,7 @@ use tempfile::TempDir;
 use super::ctl::{command, ctl, json_of, text};
 use crate::support::{HANG_TIMEOUT, eventually};
 
-/// An in-memory node, with certificates created by `ratelimitctl certs`.
+/// An in-memory node, with certificates for `ratelimitctl`.
 pub(crate) struct InProcessNode {
     node: Node,
     certs: TempDir,
@@ -32,15 +34,11 @@ impl InProcessNode {
         change: impl FnOnce(&mut NodeOptions),
     ) -> Self {
         let certs = TempDir::new().unwrap();
-        for arguments in [
-            &["init"][..],
-            &["node", "n"],
-            &["client", "c"],
-            &["admin", "a"],
-        ] {
-            let dir = ["--dir", certs.path().to_str().unwrap()];
-            let made = ctl(&[&["certs"], arguments, &dir[..]].concat());
-            assert!(made.status.success(), "{}", text(&made.stderr));
+        let authority = CertificateAuthority::create("test").unwrap();
+        authority.save_cert(certs.path(), IfExists::Refuse).unwrap();
+        for (role, name) in [(Role::Node, "n"), (Role::Client, "c"), (Role::Admin, "a")] {
+            let issued = authority.issue(role, name, &[]).unwrap();
+            issued.save(certs.path(), IfExists::Refuse).unwrap();
         }
         let mut options = NodeOptions::new(Credentials::load(certs.path(), Role::Node).unwrap());
         options.workers = 1;
