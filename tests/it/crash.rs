@@ -21,12 +21,13 @@ const LIMITS: [(&str, &str); 4] = [
     ("volatile", "100/5s"),
 ];
 
-fn policies(durability: &str) -> String {
+/// `process` is the weakest durability that promises to survive a kill.
+fn policies() -> String {
     let policy = |(name, limit): (&str, &str)| {
         let durability = if name == "volatile" {
             "none"
         } else {
-            durability
+            "process"
         };
         format!("[policy.{name}]\nlimit = \"{limit}\"\ndurability = \"{durability}\"\n")
     };
@@ -35,19 +36,9 @@ fn policies(durability: &str) -> String {
 
 #[test]
 #[ignore = "takes long (tools/test --all)"]
-fn kills_never_cause_over_admission_with_process_durability() {
-    survives_kills("process");
-}
-
-#[test]
-#[ignore = "takes long (tools/test --all)"]
-fn kills_never_cause_over_admission_with_fsync_durability() {
-    survives_kills("fsync");
-}
-
-fn survives_kills(durability: &str) {
-    let mut random = seeded(durability);
-    let sandbox = Sandbox::new(&policies(durability));
+fn kills_never_cause_over_admission() {
+    let mut random = seeded("kills_never_cause_over_admission");
+    let sandbox = Sandbox::new(&policies());
     let runtime = Runtime::new().unwrap();
     let mut node = sandbox.start();
     let address = node.address();

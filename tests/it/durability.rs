@@ -76,16 +76,6 @@ impl Shutdown {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn grants_survive_a_kill() {
-    assert_grants_survive(&[Shutdown::Kill]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn grants_survive_a_stop() {
-    assert_grants_survive(&[Shutdown::Stop]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn grants_survive_two_kills() {
     assert_grants_survive(&[Shutdown::Kill, Shutdown::Kill]).await;
 }

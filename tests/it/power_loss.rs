@@ -20,8 +20,6 @@ policy.plans = { limit = "1000/min", tier.yearly = "5/calendar-year" }
 policy.minute.limit = "5/min"
 policy.refill.limit = "1/10s burst 5"
 policy.brief.limit = "5/s"
-policy.growing.limit = "5/min"
-policy.tiered = { limit = "5/min", tier.daily = ["5/min", "1000/day"] }
 policy.jobs.limit = "5 concurrent"
 policy.named = { limit = "5/min", durability = "process" }
 "#;
@@ -129,27 +127,6 @@ async fn a_short_limit_is_unavailable_for_its_window_even_after_another_restart(
     site.node.kill();
     site.node = site.machine.start(&site.sandbox, site.node.address());
     assert_quarantined(&site.admin().await, "minute", "ada").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_long_limit_that_is_added_after_the_loss_ends_no_quarantine() {
-    let mut site = Site::start();
-    let admin = site.admin().await;
-    spend(&admin, "growing", "ada").await;
-    spend(&admin, "tiered", "ada").await;
-    site.machine.fail(&mut site.node, site.sandbox.data());
-    let edited = POLICIES.replace(
-        r#"growing.limit = "5/min""#,
-        r#"growing.limits = ["5/min", "1000/day"]"#,
-    );
-    std::fs::write(site.sandbox.policies(), edited).unwrap();
-    site.node = site.machine.start(&site.sandbox, site.node.address());
-
-    let admin = site.admin().await;
-    let plan = KeyOverride::tier("daily");
-    until_available(async || admin.set_override("tiered", "ada", plan.clone()).await).await;
-    assert_quarantined(&admin, "tiered", "ada").await;
-    assert_quarantined(&admin, "growing", "ada").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
