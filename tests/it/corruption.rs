@@ -389,7 +389,7 @@ async fn the_first_start_repairs_a_corrupt_block_and_frees_no_permit() {
         let middle = bytes.len() / 4;
         bytes[middle] ^= 1;
     });
-    for start in 0..3 {
+    for start in 0..6 {
         let mut node = sandbox.start();
         let log = node.log().snapshot();
         let reported = log.contains("cannot be read");

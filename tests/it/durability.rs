@@ -247,13 +247,8 @@ async fn a_failed_settle_can_be_retried_after_a_restart() {
     let sandbox = Sandbox::new(POLICIES);
     let mut node = sandbox.start();
     // The first attempt to settle fails only once its time is up.
-    let api_client = connect(
-        sandbox
-            .client(&node)
-            .connections(1)
-            .timeout(Duration::from_secs(5)),
-    )
-    .await;
+    let builder = sandbox.client(&node).connections(1);
+    let api_client = connect(builder.timeout(Duration::from_secs(5))).await;
     let reserved = api_client.reserve("process", "user-7", 4).await.unwrap();
     let reservation = reserved.reservation;
     node.kill();
