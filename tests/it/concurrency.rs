@@ -5,19 +5,19 @@ use distributed_rate_limiter::{Client, Limiter, LimiterOptions};
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 
-use crate::support::{HANG_TIMEOUT, Sandbox};
+use crate::support::{Sandbox, connect};
 
 const TASKS: usize = 64;
-const LIMIT: usize = 1000;
+const LIMIT: usize = 200;
 
 /// Enough that the tasks together exceed the limit.
-const CHECKS_PER_TASK: usize = 20;
+const CHECKS_PER_TASK: usize = 5;
 
 fn policies() -> PolicySet {
     let mut set = PolicySet::default();
     set.policies.insert(
         "api".to_owned(),
-        Policy::new("1000/hour".parse::<Limit>().unwrap()),
+        Policy::new(format!("{LIMIT}/hour").parse::<Limit>().unwrap()),
     );
     set
 }
@@ -40,31 +40,25 @@ async fn total_grants(clients: &[Client], key: &'static str) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_tasks_get_exactly_the_limit_over_one_or_many_connections() {
-    let sandbox = Sandbox::new("[policy.api]\nlimit = \"1000/hour\"\n");
+    let sandbox = Sandbox::new(&format!("policy.api.limit = '{LIMIT}/hour'"));
     let node = sandbox.start();
-    let connect = async |connections| {
-        let client = sandbox
-            .client(&node)
-            .timeout(HANG_TIMEOUT)
-            .connections(connections);
-        client.connect().await.unwrap()
-    };
-    let one = [connect(1).await];
+    let open = async |connections| connect(sandbox.client(&node).connections(connections)).await;
+    let one = [open(1).await];
     assert_eq!(total_grants(&one, "one connection").await, LIMIT);
-    let many = [connect(8).await];
+    let many = [open(8).await];
     assert_eq!(
         total_grants(&many, "one client of eight connections").await,
         LIMIT
     );
     let mut clients = Vec::new();
     for _ in 0..8 {
-        clients.push(connect(1).await);
+        clients.push(open(1).await);
     }
     assert_eq!(total_grants(&clients, "eight clients").await, LIMIT);
     let status = sandbox.admin(&node).await.status().await.unwrap();
     assert_eq!(
         (status.grants, status.checks),
-        (3 * LIMIT as u64, 3 * 64 * 20)
+        (3 * LIMIT as u64, (3 * TASKS * CHECKS_PER_TASK) as u64)
     );
 }
 

@@ -8,7 +8,9 @@ use std::time::Duration;
 use distributed_rate_limiter::error::Outage;
 use distributed_rate_limiter::{Check, Client, Decision, Error, WireError};
 
-use crate::support::{Node, Sandbox, now_ns, ratelimitd, rows_file, set_format};
+use crate::support::{
+    MAX_IN_FLIGHT, Node, Sandbox, connect, now_ns, ratelimitd, rows_file, set_format,
+};
 
 /// `api` stays exhausted for the whole test; `soon` has a quarantine short enough to wait for.
 const POLICIES: &str = "\
@@ -31,11 +33,7 @@ fn key(n: usize) -> String {
 }
 
 async fn client(sandbox: &Sandbox, node: &Node) -> Client {
-    let client = sandbox
-        .client(node)
-        .connections(1)
-        .timeout(Duration::from_secs(10));
-    client.connect().await.unwrap()
+    connect(sandbox.client(node).connections(1)).await
 }
 
 /// The result of a check, or how long its key stays quarantined.
@@ -55,11 +53,18 @@ fn is_allowed(result: &Checked) -> bool {
     result.is_ok_and(|decision| decision.allowed)
 }
 
+async fn check_keys(client: &Client, policy: &str, keys: &[String]) -> Vec<Checked> {
+    let mut results = Vec::new();
+    for keys in keys.chunks(MAX_IN_FLIGHT) {
+        let checks = keys.iter().map(|key| Check::new(policy, key.as_str()));
+        results.extend(client.check_batch(checks).await.into_iter().map(checked));
+    }
+    results
+}
+
 async fn check_all_keys(client: &Client, policy: &str) -> Vec<Checked> {
     let keys: Vec<_> = (0..KEYS).map(key).collect();
-    let checks = keys.iter().map(|key| Check::new(policy, key.as_str()));
-    let results = client.check_batch(checks).await;
-    results.into_iter().map(checked).collect()
+    check_keys(client, policy, &keys).await
 }
 
 /// Exhausts every key of `api`, then stops the node with `end`.
@@ -162,7 +167,10 @@ async fn assert_quarantined(sandbox: &Sandbox) {
         }
     };
     assert!(granted > began_ns + SOON_NS, "granted within a window");
-    assert!(!client.check("soon", "any").await.unwrap().allowed);
+    // These are decided together, so the short window cannot pass between them.
+    let twice = client.check_batch([("soon", "twice"); 2]).await;
+    let grants = twice.iter().filter(|it| it.as_ref().unwrap().allowed);
+    assert_eq!(grants.count(), 1, "{twice:?}");
     for _ in 0..2 {
         let peek = client.peek("soon", "fresh").await.unwrap();
         assert!(
@@ -195,9 +203,8 @@ async fn a_flipped_bit_in_the_rows_quarantines_only_their_block() {
         "no error was logged"
     );
     let keys: Vec<_> = (0..KEYS).map(|n| format!("fresh-{n}")).collect();
-    let fresh = keys.iter().map(|key| Check::new("soon", key.as_str()));
-    let fresh = client.check_batch(fresh).await;
-    let served = fresh.into_iter().map(checked).filter(is_allowed);
+    let fresh = check_keys(&client, "soon", &keys).await;
+    let served = fresh.into_iter().filter(is_allowed);
     assert!(served.count() > KEYS / 2, "the other slots serve");
     let status = sandbox.admin(&node).await.status().await.unwrap();
     assert!(status.degraded > 0 && status.quarantine_ms.is_none() && status.quarantined_keys > 0);

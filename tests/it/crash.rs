@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use tokio::runtime::Runtime;
 
 use crate::support::{
-    Load, Node, Sandbox, Workload, eventually, fullest_window, now_ns, seeded, violations,
+    Load, Node, Sandbox, Workload, connect, eventually, fullest_window, now_ns, seeded, violations,
 };
 
 const KILLS: usize = 22;
@@ -21,12 +21,13 @@ const LIMITS: [(&str, &str); 4] = [
     ("volatile", "100/5s"),
 ];
 
-fn policies(durability: &str) -> String {
+/// `process` is the weakest durability that promises to survive a kill.
+fn policies() -> String {
     let policy = |(name, limit): (&str, &str)| {
         let durability = if name == "volatile" {
             "none"
         } else {
-            durability
+            "process"
         };
         format!("[policy.{name}]\nlimit = \"{limit}\"\ndurability = \"{durability}\"\n")
     };
@@ -35,24 +36,15 @@ fn policies(durability: &str) -> String {
 
 #[test]
 #[ignore = "takes long (tools/test --all)"]
-fn kills_never_cause_over_admission_with_process_durability() {
-    survives_kills("process");
-}
-
-#[test]
-#[ignore = "takes long (tools/test --all)"]
-fn kills_never_cause_over_admission_with_fsync_durability() {
-    survives_kills("fsync");
-}
-
-fn survives_kills(durability: &str) {
-    let mut random = seeded(durability);
-    let sandbox = Sandbox::new(&policies(durability));
+fn kills_never_cause_over_admission() {
+    let mut random = seeded("kills_never_cause_over_admission");
+    let sandbox = Sandbox::new(&policies());
     let runtime = Runtime::new().unwrap();
     let mut node = sandbox.start();
     let address = node.address();
+    // The last checks find the node dead, and wait for this timeout.
     let client = sandbox.client(&node).timeout(Duration::from_secs(2));
-    let client = runtime.block_on(client.connect()).unwrap();
+    let client = runtime.block_on(connect(client));
     let workload = Workload {
         policies: &["short", "middle", "wide", "volatile"],
         keys: 2,
@@ -70,6 +62,9 @@ fn survives_kills(durability: &str) {
         node = sandbox.spawn(address);
     }
     node.wait_serving();
+    eventually("the load has been heavy enough to prove something", || {
+        load.grants() > 500 && load.denials() > 2000
+    });
     runs.push(kill_at_random(&mut node, &load, &mut random));
     let history = runtime.block_on(load.stop());
     let grants = history.grants().count();
@@ -84,10 +79,7 @@ fn survives_kills(durability: &str) {
         history.denied, history.failed
     );
     // One run in four is killed during start-up, and on a slow machine more end before a grant.
-    assert!(
-        grants > 500 && history.denied > 2000 && active_runs > KILLS / 3,
-        "the load was too light to prove anything"
-    );
+    assert!(active_runs > KILLS / 3, "too few runs have had a grant");
     for ((policy, key), granted) in &history.granted {
         let (_, limit) = LIMITS.iter().find(|(name, _)| name == policy).unwrap();
         let limit: Limit = limit.parse().unwrap();

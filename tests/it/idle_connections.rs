@@ -5,11 +5,10 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
 use crate::support::{
-    HANG_TIMEOUT, Node, Sandbox, connected, eventually, field, now_ns, wrap_command,
+    MAX_IN_FLIGHT, Node, Sandbox, connect, eventually, field, now_ns, wrap_command,
 };
 
-/// The Redis port has a fixed timeout, so no check may wait for a sync.
-const POLICY: &str = "[policy.api]\nlimit = \"1000000/hour\"\ndurability = \"process\"\n";
+const POLICY: &str = "[policy.api]\nlimit = \"1000000/min\"\n";
 
 const IDLE: usize = 10_000;
 
@@ -137,7 +136,9 @@ fn a_low_open_file_limit_reduces_connections_and_leaves_files_for_storage() {
     // Enough writes make the storage open another WAL file.
     let before = newest_file(&sandbox);
     eventually("the storage has opened a new file", || {
-        expect_checks(&mut kept, 1000);
+        for _ in 0..6 {
+            expect_checks(&mut kept, MAX_IN_FLIGHT);
+        }
         newest_file(&sandbox) > before
     });
     let refused = "connection refused: max_connections";
@@ -157,10 +158,9 @@ async fn the_open_file_limit_does_not_restrict_quic_connections() {
     prlimit.arg("--nofile=450:450");
     let serve = sandbox.command(SocketAddr::from(([127, 0, 0, 1], 0)));
     let mut node = Node::start(wrap_command(prlimit, &serve));
-    let builder = sandbox.client(&node).connections(1).timeout(HANG_TIMEOUT);
     let mut clients = Vec::new();
     for _ in 0..4 {
-        let client = connected(async || builder.clone().connect().await).await;
+        let client = connect(sandbox.client(&node).connections(1)).await;
         assert!(client.check("api", "key").await.unwrap().allowed);
         clients.push(client);
     }

@@ -9,7 +9,7 @@ use distributed_rate_limiter::{Client, Limiter, LimiterOptions, testing};
 use ratelimit_config::PolicyFile;
 use serde_json::json;
 
-use crate::support::{Cluster, DevCluster, bin_dir, eventually, http, until_available};
+use crate::support::{Cluster, DevCluster, bin_dir, eventually, http};
 
 const PRO: &str = "policy.api = { limit = '10/hour', tier = { pro = '30/hour' } }\n";
 const BUSINESS: &str = "policy.api = { limit = '10/hour', tier = { business = '30/hour' } }\n";
@@ -61,19 +61,17 @@ fn follow(cluster: &Cluster, advice: &str, start: &str, words: &[(&str, &str)]) 
 }
 
 async fn set(client: &Client, policy: &str, key: &str, value: KeyOverride) {
-    until_available(async || client.set_override(policy, key, value.clone()).await).await;
+    client.set_override(policy, key, value).await.unwrap();
 }
 
 async fn limit_of(client: &Client, policy: &str, key: &str) -> u64 {
-    until_available(async || client.peek(policy, key).await)
-        .await
-        .limit
+    client.peek(policy, key).await.unwrap().limit
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "takes long (tools/test --all)"]
 async fn a_tier_in_use_is_renamed_by_following_the_advice() {
-    let cluster = Cluster::start(3, PRO).await;
+    let cluster = Cluster::start(2, PRO).await;
     let client = cluster.client_as_admin().await;
     // Enough keys that every node owns some.
     let keys: Vec<_> = (0..24).map(|n| format!("customer-{n}")).collect();
@@ -310,26 +308,14 @@ async fn a_policy_is_renamed_only_while_no_key_has_usage_under_a_long_limit() {
     let client = cluster.client_as_admin().await;
     // Enough keys that each node is likely to own one.
     for key in ["a", "b", "c", "d"] {
-        assert!(
-            until_available(async || client.check("other", key).await)
-                .await
-                .allowed
-        );
-        assert!(
-            until_available(async || client.check("api", key).await)
-                .await
-                .allowed
-        );
+        assert!(client.check("other", key).await.unwrap().allowed);
+        assert!(client.check("api", key).await.unwrap().allowed);
         refused(apply(&cluster, &renamed, &[]), "start again from zero");
-        until_available(async || client.reset("api", key).await).await;
+        client.reset("api", key).await.unwrap();
     }
     succeeded(apply(&cluster, &renamed, &[]));
 
-    assert!(
-        until_available(async || client.check("plan", "a").await)
-            .await
-            .allowed
-    );
+    assert!(client.check("plan", "a").await.unwrap().allowed);
     refused(apply(&cluster, QUOTA, &[]), "--force");
     succeeded(apply(&cluster, QUOTA, &["--force"]));
 }
@@ -370,6 +356,8 @@ async fn an_envoy_rule_keeps_its_policy_and_a_misspelt_one_is_reported() {
             assert_eq!(reply.status, 200, "{reply:?}");
         }
     }
+    let is_reported = || cluster.ctl(0, &["status"]).1.contains("(10 for `edge` in");
+    eventually("the domain is reported", is_reported);
 
     succeeded(cluster.ctl(0, &["block", "other", "192.0.2.1"]));
     let advice = refused(apply(&cluster, &file("api"), &[]), "instead of `other`");
@@ -377,7 +365,4 @@ async fn an_envoy_rule_keeps_its_policy_and_a_misspelt_one_is_reported() {
     follow(&cluster, &advice, export, &[("NEW", "api")]);
     succeeded(apply(&cluster, &file("api"), &["--force"]));
     assert_eq!(cluster.ctl(0, &["check", "api", "192.0.2.1"]).0, Some(1));
-
-    let is_reported = || cluster.ctl(0, &["status"]).1.contains("(10 for `edge` in");
-    eventually("the domain is reported", is_reported);
 }

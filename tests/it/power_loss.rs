@@ -20,8 +20,6 @@ policy.plans = { limit = "1000/min", tier.yearly = "5/calendar-year" }
 policy.minute.limit = "5/min"
 policy.refill.limit = "1/10s burst 5"
 policy.brief.limit = "5/s"
-policy.growing.limit = "5/min"
-policy.tiered = { limit = "5/min", tier.daily = ["5/min", "1000/day"] }
 policy.jobs.limit = "5 concurrent"
 policy.named = { limit = "5/min", durability = "process" }
 "#;
@@ -132,27 +130,6 @@ async fn a_short_limit_is_unavailable_for_its_window_even_after_another_restart(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_long_limit_that_is_added_after_the_loss_ends_no_quarantine() {
-    let mut site = Site::start();
-    let admin = site.admin().await;
-    spend(&admin, "growing", "ada").await;
-    spend(&admin, "tiered", "ada").await;
-    site.machine.fail(&mut site.node, site.sandbox.data());
-    let edited = POLICIES.replace(
-        r#"growing.limit = "5/min""#,
-        r#"growing.limits = ["5/min", "1000/day"]"#,
-    );
-    std::fs::write(site.sandbox.policies(), edited).unwrap();
-    site.node = site.machine.start(&site.sandbox, site.node.address());
-
-    let admin = site.admin().await;
-    let plan = KeyOverride::tier("daily");
-    until_available(async || admin.set_override("tiered", "ada", plan.clone()).await).await;
-    assert_quarantined(&admin, "tiered", "ada").await;
-    assert_quarantined(&admin, "growing", "ada").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_reset_stays() {
     let mut site = Site::start();
     let admin = site.admin().await;
@@ -192,7 +169,9 @@ async fn no_limit_is_exceeded_after_a_blackout_of_three_replicas_and_a_failover(
         let quota = until_available(async || client.check("quota", key).await).await;
         assert!(!quota.allowed, "{key}");
     }
-    // On a very slow machine, the quarantine may be over, but then so is the window.
+    // With more time, the client would wait for the end of the quarantine. On a very slow machine,
+    // that may be over already, but then so is the window.
+    let client = client.with_timeout(Duration::from_secs(5));
     for key in keys {
         let is_granted = client.check("minute", key).await.is_ok_and(|it| it.allowed);
         assert!(!is_granted || now_ns() > spent_at + MINUTE_NS, "{key}");

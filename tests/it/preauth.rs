@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use crate::idle_connections::raise_open_file_limit;
 use crate::resp::{RedisConnection, logged_address};
-use crate::support::{HANG_TIMEOUT, Node, Production, Sandbox, http};
+use crate::support::{HANG_TIMEOUT, MAX_IN_FLIGHT, Node, Production, Sandbox, http};
 
 const TOKEN: &str = "alice-0123456789";
 const AUTHORIZATION: &str = "Authorization: Bearer alice-0123456789";
@@ -48,14 +48,11 @@ const EMPTY_MESSAGE: [u8; 5] = [0; 5];
 
 fn start(http_settings: &str) -> (Sandbox, Node) {
     raise_open_file_limit(2 * CROWD);
-    // The Redis port has a fixed timeout, so no check may wait for a sync.
-    let sandbox = Sandbox::new(
-        "policy.api = { limit = '100000/hour', durability = 'process' }\n[[envoy]]\ndomain = 'd'\n",
-    );
+    let sandbox = Sandbox::new("policy.api.limit = '100000/min'\n[[envoy]]\ndomain = 'd'\n");
     std::fs::write(sandbox.policies().with_file_name("alice"), TOKEN).unwrap();
     sandbox.write_settings(&format!(
         "[resp]\nlisten = '127.0.0.1:0'\n[log]\nformat = 'json'\n\
-         [http]\nlisten = '127.0.0.1:0'\nprobe_listen = '127.0.0.1:0'\ntimeout = '1min'\n\
+         [http]\nlisten = '127.0.0.1:0'\nprobe_listen = '127.0.0.1:0'\n\
          tokens = [{{ file = 'alice', role = 'client' }}]\n{http_settings}\n"
     ));
     let node = sandbox.start();
@@ -215,12 +212,15 @@ async fn a_thousand_clients_that_reconnect_at_once_all_get_in() {
         strangers.push(hold_open(host, address, b"").await);
     }
 
-    let clients = join_all((0..1000).map(|_| http::Connection::open(address))).await;
-    let checks = clients.into_iter().map(async |mut client| {
-        let reply = client.send("GET /v1/check/api?key=k", &[AUTHORIZATION], "");
-        reply.await.unwrap().status
-    });
-    assert_eq!(join_all(checks).await, [200; 1000]);
+    let mut clients = join_all((0..1000).map(|_| http::Connection::open(address))).await;
+    for clients in clients.chunks_mut(MAX_IN_FLIGHT) {
+        let checks = clients
+            .iter_mut()
+            .map(|client| client.send("GET /v1/check/api?key=k", &[AUTHORIZATION], ""));
+        for reply in join_all(checks).await {
+            assert_eq!(reply.unwrap().status, 200);
+        }
+    }
 
     let oldest = timeout(HANG_TIMEOUT, strangers[0].read_u8()).await;
     assert!(oldest.expect("the oldest connection is closed").is_err());

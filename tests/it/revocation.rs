@@ -9,7 +9,7 @@ use distributed_rate_limiter::{Client, ConnectError, Credentials, Role};
 use rcgen::{BasicConstraints, CertificateParams, DnType, DnValue, IsCa, KeyPair, KeyUsagePurpose};
 
 use crate::cli::ctl::{command, text};
-use crate::support::{Cluster, HANG_TIMEOUT, Node, Sandbox, eventually};
+use crate::support::{self, Cluster, HANG_TIMEOUT, Node, Sandbox, eventually};
 
 const POLICIES: &str = "[policy.api]\nlimit = \"5/hour\"\n";
 const RELOADED: &str = "reloaded the revocation list";
@@ -221,21 +221,23 @@ async fn expiry_closes_the_connections_of_admins_but_not_those_of_nodes() {
     let dir = sandbox.certs();
     let brief = dir.join("brief");
 
-    // On a busy machine, the certificates can expire before they are used.
+    // On a slow machine, the certificates expire before they are used, so each try gets longer ones.
+    let mut seconds = 1;
     let (peer, admin) = loop {
         let open = async |role| {
             certs(
                 &dir,
-                &format!("{role} brief --ca . --dir brief --force --lifetime 1s"),
+                &format!("{role} brief --ca . --dir brief --force --lifetime {seconds}s"),
             )
             .unwrap();
             let credentials = Credentials::load(&brief, role).ok()?;
-            let builder = sandbox.client(&node).tls(credentials).timeout(HANG_TIMEOUT);
+            let builder = sandbox.client(&node).tls(credentials);
             builder.connect_admin().await.ok()
         };
         if let (Some(peer), Some(admin)) = (open(Role::Node).await, open(Role::Admin).await) {
             break (peer, admin);
         }
+        seconds *= 2;
     };
     wait_until_closed(&admin).await;
     node.log().wait_for("the certificate has expired").unwrap();
@@ -251,8 +253,7 @@ async fn a_change_with_a_node_certificate_is_audited() {
     let sandbox = Sandbox::new(POLICIES);
     let mut node = sandbox.start();
     let credentials = Credentials::load(sandbox.certs(), Role::Node).unwrap();
-    let builder = sandbox.client(&node).tls(credentials).timeout(HANG_TIMEOUT);
-    let client = builder.connect().await.unwrap();
+    let client = support::connect(sandbox.client(&node).tls(credentials)).await;
     client.reset("api", "acme").await.unwrap();
     node.stop();
     node.log().wait_for_end();

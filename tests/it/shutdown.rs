@@ -9,7 +9,7 @@ use std::time::Duration;
 use distributed_rate_limiter::policy::Limit;
 
 use crate::support::{
-    Fifo, HANG_TIMEOUT, Load, Node, Sandbox, Workload, eventually, field, free_address, ratelimitd,
+    Fifo, Load, Node, Sandbox, Workload, connect, eventually, field, free_address, ratelimitd,
     violations, wrap_command,
 };
 
@@ -36,12 +36,7 @@ format = \"json\"
 async fn grants_survive_shutdowns_under_load() {
     let sandbox = Sandbox::new(POLICIES);
     let mut node = sandbox.start();
-    let client = sandbox
-        .client(&node)
-        .timeout(Duration::from_secs(2))
-        .connect()
-        .await
-        .unwrap();
+    let client = connect(sandbox.client(&node)).await;
     let policies = &["process", "fsync"];
     let workload = Workload {
         policies,
@@ -100,8 +95,7 @@ fn a_hung_client_does_not_delay_shutdown() {
         .enable_all()
         .build()
         .unwrap();
-    let connect = sandbox.client(&node).timeout(HANG_TIMEOUT).connect();
-    let client = frozen.block_on(connect).unwrap();
+    let client = frozen.block_on(connect(sandbox.client(&node)));
     let _decision = frozen
         .block_on(async { client.check("process", "user-7").await })
         .unwrap();
@@ -251,20 +245,17 @@ fn a_second_signal_stops_at_once() {
         .enable_all()
         .build()
         .unwrap();
-    let connect = sandbox.client(&node).timeout(HANG_TIMEOUT).connect();
-    let _client = frozen.block_on(connect).unwrap();
-    node.signal("TERM");
-    assert!(
-        node.log()
-            .wait_for("stopping: finishing requests in flight")
-            .is_some()
-    );
-    node.signal("TERM");
+    let _client = frozen.block_on(connect(sandbox.client(&node)));
+    // The node finds both signals waiting, so it cannot finish before the test sends the second.
+    for signal in ["STOP", "TERM", "INT", "CONT"] {
+        node.signal(signal);
+    }
     assert_eq!(node.wait(), Some(1));
+    let log = node.log().wait_for_end();
     assert!(
-        node.log().wait_for_end().contains("exiting immediately"),
-        "{}",
-        node.log().wait_for_end()
+        log.contains("stopping: finishing requests in flight"),
+        "{log}"
     );
+    assert!(log.contains("exiting immediately"), "{log}");
     sandbox.start_at(node.address()).stop();
 }

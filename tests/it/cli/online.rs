@@ -4,20 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::UdpSocket;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Output;
-use std::time::Duration;
 
 use distributed_rate_limiter::config::PolicyFile;
 use distributed_rate_limiter::node::{Node, NodeOptions};
 use distributed_rate_limiter::policy::{Limit, Limits, Policy, PolicySet};
 use distributed_rate_limiter::{Credentials, Role};
+use ratelimit_transport::atomic_file::IfExists;
+use ratelimit_transport::certs::CertificateAuthority;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::ctl::{command, ctl, json_of, text};
-use crate::support::eventually;
+use crate::support::{HANG_TIMEOUT, eventually};
 
-/// An in-memory node, with certificates created by `ratelimitctl certs`.
+/// An in-memory node, with certificates for `ratelimitctl`.
 pub(crate) struct InProcessNode {
     node: Node,
     certs: TempDir,
@@ -33,15 +34,11 @@ impl InProcessNode {
         change: impl FnOnce(&mut NodeOptions),
     ) -> Self {
         let certs = TempDir::new().unwrap();
-        for arguments in [
-            &["init"][..],
-            &["node", "n"],
-            &["client", "c"],
-            &["admin", "a"],
-        ] {
-            let dir = ["--dir", certs.path().to_str().unwrap()];
-            let made = ctl(&[&["certs"], arguments, &dir[..]].concat());
-            assert!(made.status.success(), "{}", text(&made.stderr));
+        let authority = CertificateAuthority::create("test").unwrap();
+        authority.save_cert(certs.path(), IfExists::Refuse).unwrap();
+        for (role, name) in [(Role::Node, "n"), (Role::Client, "c"), (Role::Admin, "a")] {
+            let issued = authority.issue(role, name, &[]).unwrap();
+            issued.save(certs.path(), IfExists::Refuse).unwrap();
         }
         let mut options = NodeOptions::new(Credentials::load(certs.path(), Role::Node).unwrap());
         options.workers = 1;
@@ -80,7 +77,7 @@ impl InProcessNode {
 
     /// Shuts the node down cleanly.
     pub(crate) fn stop(self) {
-        self.node.stop(Duration::from_secs(30)).unwrap();
+        self.node.stop(HANG_TIMEOUT).unwrap();
     }
 
     /// Returns a `ratelimitctl` command whose environment points at this node.
@@ -201,7 +198,7 @@ fn check_accepts_inline_limits() {
 
 #[test]
 fn counts_can_be_inspected_and_reset() {
-    let server = InProcessNode::start(&[("api", &["10/min", "1000/hour"])]);
+    let server = InProcessNode::start(&[("api", &["10/hour", "1000/day"])]);
     for _ in 0..3 {
         server.json(&["check", "api", "user-7", "--cost", "2"]);
     }
@@ -213,12 +210,12 @@ fn counts_can_be_inspected_and_reset() {
             .map(|limit| limit[name].clone())
             .collect::<Vec<_>>()
     };
-    assert_eq!(of("limit"), ["10/min", "1000/hour"]);
+    assert_eq!(of("limit"), ["10/hour", "1000/day"]);
     assert_eq!(of("used"), [6, 6]);
     let page = server.ctl(&["inspect", "api", "user-7"]);
     let page = text(&page.stdout);
     assert!(
-        page.contains("10/min: 6 of 10 used") && page.contains('█'),
+        page.contains("10/hour: 6 of 10 used") && page.contains('█'),
         "{page}"
     );
     server.json(&["reset", "api", "user-7"]);
@@ -420,7 +417,7 @@ fn different_keys_look_different_in_tables() {
 
 #[test]
 fn policies_and_status_describe_the_node() {
-    let server = InProcessNode::start(&[("api", &["10/min", "1000/hour"]), ("few", &["1/s"])]);
+    let server = InProcessNode::start(&[("api", &["10/min", "1000/hour"]), ("few", &["1/min"])]);
     assert_eq!(
         server.ctl(&["check", "few", "user-7"]).status.code(),
         Some(0)
