@@ -40,15 +40,19 @@ mod waiter_flood;
 
 use std::time::Duration;
 
-use distributed_rate_limiter::Client;
 use distributed_rate_limiter::policy::Limit;
+use distributed_rate_limiter::{Client, ClientBuilder};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 use crate::support::{
-    Cluster, Granted, History, Load, Workload, eventually, fullest_window, violations,
+    Cluster, Granted, History, Load, Workload, connected, eventually, fullest_window, violations,
 };
+
+/// The timeout of a client whose calls may wait for a node or a quorum that never answers. Its test
+/// repeats the calls that fail, or allows for them.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Policies with windows both shorter and longer than a test. Only the longest is synced.
 const LIMITS: [(&str, &str); 3] = [
@@ -73,6 +77,11 @@ fn workload() -> Workload {
         tasks: 12,
         pause: Duration::from_millis(8),
     }
+}
+
+/// Connects a client, however long the machine takes for it.
+async fn connect(builder: ClientBuilder) -> Client {
+    connected(async || builder.clone().connect().await).await
 }
 
 /// Starts the standard load on `client`.

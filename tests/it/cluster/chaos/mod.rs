@@ -17,7 +17,7 @@ use driver::Chaos;
 use faults::Fault;
 use rand::RngExt;
 
-use super::random;
+use super::{SHORT_TIMEOUT, random};
 use crate::support::{Cluster, History, Load, Workload};
 
 const NODES: usize = 5;
@@ -124,7 +124,7 @@ async fn assert_survives(faults: &[Fault]) {
     cluster.wait_in_sync().await;
     let mut clients: Vec<Client> = Vec::new();
     for _ in 0..CLIENTS {
-        let client = cluster.client();
+        let client = cluster.client().timeout(SHORT_TIMEOUT);
         clients.push(client.connect().await.unwrap());
     }
 

@@ -12,8 +12,8 @@ use rand::rngs::StdRng;
 use tokio::time::sleep;
 
 use self::losses::Losses;
-use super::{random, wait_for_decisions};
-use crate::support::{Cluster, History, Load, Storage, Workload, connected};
+use super::{SHORT_TIMEOUT, connect, random, wait_for_decisions};
+use crate::support::{Cluster, History, Load, Storage, Workload};
 
 /// The first policies have no settings, and the others are named after their durability. No key
 /// reaches its limit, and no grant expires before it is looked for.
@@ -82,7 +82,7 @@ impl Rack {
 
     async fn client(&self) -> Client {
         let builder = self.cluster.client_with_endpoints(&self.cluster.running());
-        connected(async || builder.clone().connect().await).await
+        connect(builder.timeout(SHORT_TIMEOUT)).await
     }
 
     /// Starts a load, and waits until it is under way.

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::tally::Tally;
 use super::{NODES, Processes};
-use crate::cluster::assert_within_limit;
+use crate::cluster::{SHORT_TIMEOUT, assert_within_limit};
 use crate::support::http::Connection;
 use crate::support::{
     Cluster, Granted, Hold, Outcome, SECOND_NS, assert_within_bucket, assert_within_quota,
@@ -132,11 +132,11 @@ impl Callers {
         processes: &Processes,
         tally: &Arc<Tally>,
     ) -> Self {
-        let builder = cluster.client();
+        let builder = cluster.client().timeout(SHORT_TIMEOUT);
         let shared = Arc::new(Shared {
             client: connected(async || builder.clone().connect().await).await,
             builder,
-            operator: cluster.client_as_admin().await,
+            operator: cluster.client_as_admin().await.with_timeout(SHORT_TIMEOUT),
             admin: cluster.admin(0).await,
             processes: Arc::clone(processes),
             tally: Arc::clone(tally),

@@ -54,8 +54,10 @@ async fn assert_no_request_stops_a_node(nodes: usize, replicas: u8) {
     let mut random = random("chaos::whole_api");
     let token_file = NamedTempFile::new().unwrap();
     std::fs::write(&token_file, TOKEN).unwrap();
+    // Requests must time out at the node before their callers give up.
     let settings = format!(
-        "[http]\nlisten = '127.0.0.1:0'\ntoken_file = '{}'\n[resp]\nlisten = '127.0.0.1:0'\n",
+        "[http]\nlisten = '127.0.0.1:0'\ntimeout = '1s'\ntoken_file = '{}'\n\
+         [resp]\nlisten = '127.0.0.1:0'\n",
         token_file.path().display()
     );
     let mut cluster = Cluster::start_with(nodes, replicas, POLICY_FILE, &settings).await;
