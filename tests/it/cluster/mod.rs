@@ -42,7 +42,8 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 use crate::support::{
-    Cluster, Granted, History, Load, Workload, connected, eventually, fullest_window, violations,
+    Cluster, Granted, History, Load, Workload, connected, eventually, fullest_window,
+    until_available, violations,
 };
 
 /// The timeout of a client whose calls may wait for a node or a quorum that never answers. Its test
@@ -84,10 +85,12 @@ fn load(client: &Client, random: &mut StdRng) -> Load {
     Load::start(client, &workload(), random.random())
 }
 
-/// Gives the cluster a key, so that it paces its moves as it would in service.
-async fn add_key(cluster: &Cluster) {
-    let client = cluster.client().connect().await.unwrap();
-    assert!(client.check("long", "first").await.unwrap().allowed);
+/// The node that owns the first key of a load, which is the hot one.
+async fn owner_of_hot_key(cluster: &Cluster) -> usize {
+    let found = cluster.admin(0).await.owner("key-0").await.unwrap();
+    let address = found.owner.unwrap().address.unwrap();
+    let is_owner = |&index: &usize| cluster.address(index).to_string() == address;
+    cluster.running().into_iter().find(is_owner).unwrap()
 }
 
 /// Waits for `more` further decisions.
@@ -145,7 +148,7 @@ async fn assert_grants_counted(client: &Client, history: &History) {
             continue;
         }
         let granted: u64 = granted.iter().map(|granted| granted.cost).sum();
-        let decision = client.peek(policy, key).await.unwrap();
+        let decision = until_available(async || client.peek(policy, key).await).await;
         assert!(!decision.is_degraded(), "{key}: the decision is degraded");
         let counted = decision.limit - decision.remaining;
         assert!(

@@ -6,20 +6,13 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::{
-    assert_grants_counted, eventually_async, load, policies, random, verify_limits, workload,
+    assert_grants_counted, eventually_async, load, owner_of_hot_key, policies, random,
+    verify_limits, workload,
 };
 use crate::support::http::get;
 use crate::support::{Cgroup, Cluster, Freezer, Load, Machine, Storage, Workload};
 
 const SICK: usize = 1;
-
-/// The node that owns the first key of a load, which is the hot one.
-async fn owner_of_hot_key(cluster: &Cluster) -> usize {
-    let found = cluster.admin(0).await.owner("key-0").await.unwrap();
-    let address = found.owner.unwrap().address.unwrap();
-    let is_owner = |&index: &usize| cluster.address(index).to_string() == address;
-    (0..3).find(is_owner).unwrap()
-}
 
 /// Waits until the healthy nodes own all slots, and should do so although the `sick` one is up.
 async fn wait_until_relieved(cluster: &Cluster, sick: usize) {
