@@ -1,19 +1,13 @@
 //! With three replicas, the loss of one node loses no count, and its keys fail over. The simulator
 //! has the other faults, and the bounds on how long a failover takes.
 
-use std::time::Duration;
-
-use distributed_rate_limiter::Client;
 use rand::RngExt;
-use tokio::time::{sleep, timeout};
 
 use super::{
     SHORT_TIMEOUT, assert_grants_counted, connect, owner_of_hot_key, policies, random,
-    verify_limits, wait_for_decisions, workload,
+    verify_limits, wait_for_decisions, wait_until_granted, workload,
 };
-use crate::support::{
-    Cluster, HANG_TIMEOUT, Load, Workload, until_available, write_until_storage_fails,
-};
+use crate::support::{Cluster, Load, Workload, until_available, write_until_storage_fails};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_keys_of_a_killed_node_are_served_by_others_with_all_counts() {
@@ -45,7 +39,7 @@ async fn a_node_whose_disk_is_full_exits_and_others_serve_its_keys_with_all_coun
     cluster.wait_in_sync().await;
     let client = connect(cluster.client().timeout(SHORT_TIMEOUT)).await;
     let keys = cluster.keys_of(1, 10).await;
-    wait_until_granted(&client, &keys).await;
+    wait_until_granted(&client, "long", &keys).await;
 
     cluster.disk(1).unwrap().fill(0);
     write_until_storage_fails(&cluster, 1, &client, "short").await;
@@ -71,29 +65,17 @@ async fn a_partitioned_node_keeps_no_client_at_its_old_slots_even_after_a_restar
     // This client gets its slot map from that node only.
     let builder = cluster.client_with_endpoints(&[2]).timeout(SHORT_TIMEOUT);
     let client = connect(builder).await;
-    wait_until_granted(&client, &keys).await;
+    wait_until_granted(&client, "long", &keys).await;
     cluster.isolate(2);
-    wait_until_granted(&client, &keys).await;
+    wait_until_granted(&client, "long", &keys).await;
 
     // Some of these clients get their first slot map from it.
     cluster.kill(2);
     cluster.restart(2);
     for _ in 0..8 {
         let client = connect(cluster.client().timeout(SHORT_TIMEOUT)).await;
-        wait_until_granted(&client, &keys).await;
+        wait_until_granted(&client, "long", &keys).await;
     }
-}
-
-/// Waits until each key has had a grant.
-async fn wait_until_granted(client: &Client, keys: &[String]) {
-    let all = async {
-        for key in keys {
-            while !(client.check("long", key).await).is_ok_and(|decision| decision.allowed) {
-                sleep(Duration::from_millis(20)).await;
-            }
-        }
-    };
-    timeout(HANG_TIMEOUT, all).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -39,10 +39,10 @@ use distributed_rate_limiter::policy::Limit;
 use distributed_rate_limiter::{Client, ClientBuilder};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::support::{
-    Cluster, Granted, History, Load, Workload, connected, eventually, fullest_window,
+    Cluster, Granted, HANG_TIMEOUT, History, Load, Workload, connected, eventually, fullest_window,
     until_available, violations,
 };
 
@@ -97,6 +97,20 @@ async fn owner_of_hot_key(cluster: &Cluster) -> usize {
 async fn wait_for_decisions(load: &Load, more: u64) {
     let goal = load.decisions() + more;
     eventually_async("the load makes progress", || load.decisions() >= goal).await;
+}
+
+/// Waits until each key has had a grant that is not degraded.
+async fn wait_until_granted(client: &Client, policy: &str, keys: &[String]) {
+    let all = async {
+        for key in keys {
+            while !(client.check(policy, key).await)
+                .is_ok_and(|item| item.allowed && !item.is_degraded())
+            {
+                sleep(Duration::from_millis(20)).await;
+            }
+        }
+    };
+    timeout(HANG_TIMEOUT, all).await.unwrap();
 }
 
 /// Like [`eventually`], without blocking the runtime.

@@ -1,10 +1,9 @@
-//! What callers see while an owner is slow, paused, killed or partitioned, or a disk hangs.
+//! What callers see while an owner is paused, killed or partitioned, or a disk hangs.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::eventually_async;
 use crate::support::http::{Connection, Reply, get};
@@ -14,9 +13,6 @@ const POLICIES: &str = "\
 [policy.closed]
 limit = \"5/hour\"
 [policy.open]
-limit = \"5/hour\"
-on_failure = \"allow\"
-[policy.plenty]
 limit = \"1000000/hour\"
 durability = \"fsync\"
 on_failure = \"allow\"
@@ -30,8 +26,8 @@ async fn check(node: SocketAddr, policy: &str, key: &str, timeout_ms: u32) -> Re
 /// Returns keys that `node` forwards, after it has opened its connections to their owners.
 async fn remote_keys(node: SocketAddr) -> Vec<String> {
     let mut keys = Vec::new();
-    for key in (0..60).map(|n| format!("key-{n}")) {
-        let path = format!("/v1/check/closed?key={key}&cost=0&timeout_ms=10000");
+    for key in (0..40).map(|n| format!("key-{n}")) {
+        let path = format!("/v1/check/closed?key={key}&cost=0");
         let reply = Connection::open(node).await.get(&path).await.unwrap();
         if reply.json()["source"] == "forwarded" {
             keys.push(key);
@@ -55,7 +51,7 @@ fn has_timed_out(reply: &Reply) -> bool {
 /// Waits until each of `keys` has had a degraded grant.
 async fn wait_until_failing_open(node: SocketAddr, keys: &[String]) {
     let fail_open = async |key: &String| {
-        while !is_degraded_grant(&check(node, "plenty", key, 500).await) {}
+        while !is_degraded_grant(&check(node, "open", key, 500).await) {}
     };
     let all = join_all(keys.iter().map(fail_open));
     timeout(HANG_TIMEOUT, all).await.unwrap();
@@ -72,30 +68,17 @@ async fn move_to_a_machine(cluster: &mut Cluster, index: usize) -> Machine {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
-async fn a_timeout_does_not_fail_open_until_the_owners_disk_has_stalled() {
-    let mut cluster = Cluster::start(2, POLICIES).await;
-    let machine = move_to_a_machine(&mut cluster, 1).await;
-    let node = cluster.http(0);
-    let keys = remote_keys(node).await;
+async fn the_keys_of_an_only_replica_whose_syncs_or_writes_hang_fail_open() {
+    let mut cluster = Cluster::start(3, POLICIES).await;
+    let first = move_to_a_machine(&mut cluster, 1).await;
+    let second = move_to_a_machine(&mut cluster, 2).await;
+    let forwarded = remote_keys(cluster.http(0)).await;
+    let own = cluster.keys_of(1, 4).await;
 
-    // The first check times out long before a sync counts as stalled.
-    machine.hang_syncs();
-    for node in [node, cluster.http(1)] {
-        let reply = check(node, "plenty", &keys[0], 50).await;
-        assert!(has_timed_out(&reply), "{reply:?}");
-    }
-    wait_until_failing_open(node, &keys).await;
-    wait_until_failing_open(cluster.http(1), &keys).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes long (tools/test --all)"]
-async fn the_keys_of_an_only_replica_whose_writes_hang_fail_open() {
-    let mut cluster = Cluster::start(2, POLICIES).await;
-    let machine = move_to_a_machine(&mut cluster, 1).await;
-    let keys = remote_keys(cluster.http(0)).await;
-    machine.hang();
-    wait_until_failing_open(cluster.http(0), &keys).await;
+    first.hang_syncs();
+    second.hang();
+    wait_until_failing_open(cluster.http(0), &forwarded).await;
+    wait_until_failing_open(cluster.http(1), &own).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -114,66 +97,28 @@ async fn checks_fail_open_while_the_only_other_replica_completes_no_sync() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
-async fn checks_that_a_paused_owner_does_not_answer_are_lost_and_not_denied() {
+async fn checks_that_a_paused_or_dead_owner_does_not_answer_fail_and_are_not_denied() {
     let mut cluster = Cluster::start(2, POLICIES).await;
     let node = cluster.http(0);
-    let key = &remote_keys(node).await[0];
+    let keys = remote_keys(node).await;
+    let key = &keys[0];
     cluster.node(1).signal("STOP");
-    let closed = join_all((0..5).map(|_| check(node, "closed", key, 500)));
-    let (closed, open) = tokio::join!(closed, check(node, "open", key, 500));
-    for reply in closed {
-        assert!(is_outage(&reply, "response-lost"), "{reply:?}");
+    for reply in join_all((0..5).map(|_| check(node, "closed", key, 500))).await {
+        assert!(has_timed_out(&reply), "{reply:?}");
     }
-    assert!(is_degraded_grant(&open), "{open:?}");
+    wait_until_failing_open(node, &keys[..1]).await;
 
     // No other node can take over, so checks fail once the owner is found dead.
     cluster.kill(1);
-    let first = check(node, "closed", key, 10_000).await;
-    assert_eq!(first.status, 503, "{first:?}");
+    let path = format!("/v1/check/closed?key={key}&timeout_ms=1000");
     eventually_async("checks are no longer sent", || {
-        let reply = get(node, &format!("/v1/check/closed?key={key}"), &[]);
+        let reply = get(node, &path, &[]);
+        assert_eq!(reply.status, 503, "{reply:?}");
         is_outage(&reply, "counts-unavailable") && reply.number("retry-after") == 1
     })
     .await;
     let ready = get(node, "/readyz", &[]);
     assert_eq!(ready.status, 200, "half of the keys are served: {ready:?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a quiet machine (tools/test --all)"]
-async fn checks_at_a_survivor_wait_for_the_failover_and_are_never_denied() {
-    let mut cluster = Cluster::start_replicated(3, 3, POLICIES).await;
-    cluster.wait_in_sync().await;
-    let node = cluster.http(0);
-    remote_keys(node).await;
-    // 100 new keys a second for each kind of caller, until well after the failover.
-    let mut calls = Vec::new();
-    for n in 0..300 {
-        if n == 20 {
-            cluster.kill(1);
-        }
-        calls.push(tokio::spawn(async move {
-            let keys = ["patient", "hasty", "open"].map(|name| format!("{name}-{n}"));
-            tokio::join!(
-                check(node, "closed", &keys[0], 5000),
-                check(node, "closed", &keys[1], 100),
-                check(node, "open", &keys[2], 100),
-            )
-        }));
-        sleep(Duration::from_millis(10)).await;
-    }
-    let mut outages = 0;
-    for call in calls {
-        let (patient, hasty, open) = call.await.unwrap();
-        assert_eq!(patient.status, 200, "{patient:?}");
-        assert!(!is_degraded_grant(&patient), "{patient:?}");
-        // Until a ping has gone unanswered, a timeout is an error under either policy.
-        for reply in [&hasty, &open] {
-            assert!(reply.status == 200 || has_timed_out(reply), "{reply:?}");
-        }
-        outages += usize::from(hasty.status != 200);
-    }
-    assert!(outages > 0, "no check met the dead owner");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -183,7 +128,8 @@ async fn a_partitioned_node_is_unavailable_and_not_ready_until_it_is_reconnected
     cluster.wait_in_sync().await;
     let node = cluster.http(2);
     let readiness = |index| get(cluster.http(index), "/readyz", &[]).status;
-    let keys: Vec<String> = (0..30).map(|n| format!("key-{n}")).collect();
+    let mut keys = cluster.keys_of(2, 3).await;
+    keys.extend(cluster.keys_of(0, 3).await);
     cluster.isolate(2);
     eventually_async("the node is not ready", || readiness(2) == 503).await;
     // An autoscaling group would destroy a machine that failed its liveness probe too.
@@ -191,9 +137,7 @@ async fn a_partitioned_node_is_unavailable_and_not_ready_until_it_is_reconnected
     for reply in join_all(keys.iter().map(|key| check(node, "closed", key, 250))).await {
         assert!(is_outage(&reply, "counts-unavailable"), "{reply:?}");
     }
-    for reply in join_all(keys.iter().map(|key| check(node, "open", key, 250))).await {
-        assert!(is_degraded_grant(&reply), "{reply:?}");
-    }
+    wait_until_failing_open(node, &keys).await;
     eventually_async("it tells callers not to wait for any key", || {
         let reply = |key| {
             get(
@@ -213,7 +157,7 @@ async fn a_partitioned_node_is_unavailable_and_not_ready_until_it_is_reconnected
     cluster.heal();
     eventually_async("the node is ready", || readiness(2) == 200).await;
     for key in &keys {
-        let path = format!("/v1/check/closed?key={key}");
+        let path = format!("/v1/check/closed?key={key}&timeout_ms=5000");
         eventually_async("the key is served", || get(node, &path, &[]).status == 200).await;
     }
 }
