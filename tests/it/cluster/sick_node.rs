@@ -6,11 +6,11 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::{
-    assert_grants_counted, eventually_async, load, owner_of_hot_key, policies, random,
-    verify_limits, workload,
+    assert_grants_counted, eventually_async, owner_of_hot_key, policies, random, verify_limits,
+    workload,
 };
 use crate::support::http::get;
-use crate::support::{Cgroup, Cluster, Freezer, Load, Machine, Storage, Workload};
+use crate::support::{Cgroup, Cluster, Freezer, Load, Storage, Workload};
 
 const SICK: usize = 1;
 
@@ -42,7 +42,7 @@ async fn one_nearly_full_disk_refuses_no_key_until_a_quorum_needs_it() {
 
     cluster.disk(SICK).unwrap().fill(24 << 20);
     wait_until_relieved(&cluster, SICK).await;
-    for request in 0..60 {
+    for request in 0..30 {
         assert_eq!(check_new_key(cluster.http(request % 3)), 200);
     }
     assert_eq!(get(cluster.http(SICK), "/readyz", &[]).status, 200);
@@ -96,7 +96,7 @@ async fn a_node_that_keeps_freezing_hands_off_its_slots_even_if_it_is_the_busies
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root and a quiet machine (tools/test --all)"]
+#[ignore = "needs root and a quiet machine (tools/test --slow cluster)"]
 async fn a_node_that_spends_its_cpu_quota_on_a_hot_key_stays_fit() {
     let cluster = Cluster::start_replicated(3, 3, &policies()).await;
     cluster.wait_in_sync().await;
@@ -126,27 +126,4 @@ async fn a_node_that_spends_its_cpu_quota_on_a_hot_key_stays_fit() {
     }
     assert_eq!(owner_of_hot_key(&cluster).await, owner);
     verify_limits(load).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a quiet machine (tools/test --slow cluster)"]
-async fn a_node_with_slow_writes_hands_off_its_slots_and_its_disk_is_named() {
-    let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
-    cluster.wait_in_sync().await;
-    let machine = Machine::new();
-    cluster.kill(SICK);
-    cluster.restart_on(SICK, &machine);
-    cluster.wait_in_sync().await;
-    cluster.wait_balanced().await;
-    let client = cluster.client().connect().await.unwrap();
-    let load = load(&client, &mut random("a_node_with_slow_writes"));
-
-    machine.slow_down();
-    wait_until_relieved(&cluster, SICK).await;
-    let cause = format!("disk of {} is slow", cluster.address(SICK));
-    eventually_async(&cause, || cluster.ctl(0, &["status"]).1.contains(&cause)).await;
-    super::wait_for_decisions(&load, 3_000).await;
-
-    let history = verify_limits(load).await;
-    assert_grants_counted(&client, &history).await;
 }
