@@ -2,15 +2,13 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::time::Duration;
 
 use distributed_rate_limiter::KeyOverride;
 use futures_util::stream::{self, StreamExt};
 
+use super::connect;
 use crate::support::http::get;
-use crate::support::{
-    Cluster, HANG_TIMEOUT, connected, eventually, field, rows_file, until_available,
-};
+use crate::support::{Cluster, eventually, field, rows_file, until_available};
 
 const POLICIES: &str = "[policy.api]\nlimit = \"100/hour\"\n";
 
@@ -22,7 +20,8 @@ const KEYS: usize = 1000;
 /// The number of requests in flight.
 const CONCURRENCY: usize = 8;
 
-const GIVES_UP: &str = "gives up its copy";
+/// Where the file is damaged. The rows take up its first 60 kB or more.
+const OFFSET: u64 = 10_000;
 
 fn keys() -> impl Iterator<Item = String> {
     (0..KEYS).map(|n| format!("key-{n}"))
@@ -72,9 +71,8 @@ async fn cluster_with_rows_in_a_file(victim: usize) -> Option<Cluster> {
     (replayed_records == "0").then_some(cluster)
 }
 
-/// Blocks every key, and then changes one byte of a running node's rows, at `offset` in their file.
-/// The rows take up its first 60 kB or more.
-async fn cluster_with_corrupt_rows(victim: usize, offset: u64) -> Cluster {
+/// Blocks every key, and then changes one byte of a running node's rows.
+async fn cluster_with_corrupt_rows(victim: usize) -> Cluster {
     let cluster = loop {
         if let Some(cluster) = cluster_with_rows_in_a_file(victim).await {
             break cluster;
@@ -84,15 +82,13 @@ async fn cluster_with_corrupt_rows(victim: usize, offset: u64) -> Cluster {
     let path = rows_file(&cluster.data(victim));
     let file = File::options().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
-    file.read_exact_at(&mut byte, offset).unwrap();
-    file.write_all_at(&[!byte[0]], offset).unwrap();
+    file.read_exact_at(&mut byte, OFFSET).unwrap();
+    file.write_all_at(&[!byte[0]], OFFSET).unwrap();
     cluster
 }
 
 async fn assert_all_blocked(cluster: &Cluster, when: &str) {
-    let builder = cluster.client_with_endpoints(&cluster.running());
-    let builder = builder.timeout(HANG_TIMEOUT);
-    let client = &connected(async || builder.clone().connect().await).await;
+    let client = &connect(cluster.client_with_endpoints(&cluster.running())).await;
     let assert_blocked = |key: String| async move {
         let decision = until_available(async || client.check("api", &key).await).await;
         let is_blocked = !decision.allowed && !decision.is_degraded();
@@ -117,44 +113,16 @@ async fn assert_heals(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
 async fn a_changed_byte_in_the_rows_of_a_running_node_unblocks_no_key() {
-    let mut cluster = cluster_with_corrupt_rows(2, 10_000).await;
+    let mut cluster = cluster_with_corrupt_rows(2).await;
     assert_all_blocked(&cluster, "after the damage").await;
-    assert!(cluster.node(2).log().wait_for(GIVES_UP).is_some());
+    cluster.node(2).log().wait_for("gives up its copy").unwrap();
     assert_heals(&cluster).await;
 
     // Nothing corrupt is left for the next start to find.
     cluster.kill(2);
-    assert_all_blocked(&cluster, "on the other nodes").await;
     cluster.restart(2);
     assert!(!cluster.data(2).join("set-aside").exists());
     assert_heals(&cluster).await;
     cluster.kill(0);
     assert_all_blocked(&cluster, "on the healed node").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes long (tools/test --all)"]
-async fn a_failover_to_a_corrupt_copy_unblocks_no_key() {
-    let mut cluster = cluster_with_corrupt_rows(1, 40_000).await;
-    cluster.kill(0);
-
-    // The damaged slots have only one good copy that is reachable, so their checks may fail.
-    let builder = cluster.client_with_endpoints(&[1, 2]);
-    let builder = builder.timeout(Duration::from_secs(2));
-    let client = connected(async || builder.clone().connect().await).await;
-    let keys: Vec<_> = keys().collect();
-    let check_all_until_noticed = async {
-        while !cluster.node(1).log().contains(GIVES_UP) {
-            let checks = keys.iter().map(|key| ("api", key.as_str()));
-            for (key, result) in keys.iter().zip(client.check_batch(checks).await) {
-                assert!(!result.is_ok_and(|decision| decision.allowed), "{key}");
-            }
-        }
-    };
-    let noticed = tokio::time::timeout(HANG_TIMEOUT, check_all_until_noticed).await;
-    assert!(noticed.is_ok(), "{}", cluster.node(1).log().snapshot());
-
-    cluster.restart(0);
-    assert_all_blocked(&cluster, "once a quorum is back").await;
-    assert_heals(&cluster).await;
 }

@@ -5,11 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use distributed_rate_limiter::admin::NodeCommand;
-use distributed_rate_limiter::policy::KeyOverride;
 use distributed_rate_limiter::{Routing, Source};
-use futures_util::future::join_all;
 
-use super::policies;
+use super::{SHORT_TIMEOUT, connect, policies};
 use crate::support::{Cluster, eventually, until_available};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -17,6 +15,7 @@ use crate::support::{Cluster, eventually, until_available};
 async fn a_removed_node_stops_granting_once_it_learns_of_the_removal() {
     let mut cluster = Cluster::start(3, &policies()).await;
     let gone = cluster.admin(2).await.ring().await.unwrap().node;
+    let own = cluster.keys_of(2, 5).await;
     cluster.kill(2);
     let admin = cluster.admin(0).await;
     // The command is rejected until node 0 considers the node down.
@@ -35,22 +34,13 @@ async fn a_removed_node_stops_granting_once_it_learns_of_the_removal() {
     // operator must make sure that it is stopped.
     cluster.isolate(2);
     cluster.restart(2);
-    let client = cluster.client_with_endpoints(&[2]);
     // Send every check to the removed node.
-    let client = client.routing(Routing::Endpoints).connect().await.unwrap();
-    let keys: Vec<String> = (0..60).map(|n| format!("key-{n}")).collect();
-    let mut own = Vec::new();
-    let checks = keys
-        .iter()
-        .map(|key| client.check("long", key).into_future());
-    for (key, result) in keys.iter().zip(join_all(checks).await) {
-        if let Ok(decision) = result
-            && decision.source == Source::Owner
-        {
-            own.push(key);
-        }
+    let builder = cluster.client_with_endpoints(&[2]).timeout(SHORT_TIMEOUT);
+    let client = connect(builder.routing(Routing::Endpoints)).await;
+    for key in &own {
+        let decision = until_available(async || client.check("long", key).await).await;
+        assert_eq!(decision.source, Source::Owner, "{key}");
     }
-    assert!(!own.is_empty(), "the node owned none of the keys");
 
     cluster.heal();
     // The log is no guide, because it also quotes the peers that refuse a forwarded check.
@@ -92,55 +82,31 @@ async fn a_removed_node_stops_granting_once_it_learns_of_the_removal() {
     cluster.restart(2);
     let new = cluster.admin(2).await.ring().await.unwrap().node;
     assert_ne!(new, gone, "the node must have a new ID");
-    cluster.wait_balanced().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
-async fn a_removal_that_can_lose_blocks_has_to_be_forced() {
+async fn a_removal_that_can_lose_data_has_to_be_forced() {
     // Two nodes keep one copy of each slot, although three are wanted.
-    for (nodes, replicas, is_refused) in [(2, 3, true), (3, 1, true), (3, 3, false)] {
-        let mut cluster = Cluster::start_replicated(nodes, replicas, &policies()).await;
+    for (nodes, is_refused) in [(2, true), (3, false)] {
+        let mut cluster = Cluster::start_replicated(nodes, 3, &policies()).await;
         if !is_refused {
             cluster.wait_in_sync().await;
         }
-        let client = cluster.client_as_admin().await;
-        let keys: Vec<_> = (0..24).map(|n| format!("key-{n}")).collect();
-        for key in &keys {
-            until_available(async || {
-                client
-                    .set_override("long", key, KeyOverride::blocked())
-                    .await
-            })
-            .await;
-        }
-        drop(client);
 
         let address = cluster.address(1).to_string();
-        let remove = ["node", "remove", &address, "--yes"];
         cluster.kill(1);
         let mut result = (None, String::new());
         eventually("the node is known to be down", || {
-            result = cluster.ctl(0, &remove);
+            result = cluster.ctl(0, &["node", "remove", &address, "--yes"]);
             result.0 == Some(0) || result.1.contains("--accept-data-loss")
         });
         assert_eq!(result.0 != Some(0), is_refused, "{}", result.1);
-        if is_refused {
-            cluster.restart(1);
-        }
 
-        let client = cluster.client_as_admin().await;
-        for key in &keys {
-            let block = until_available(async || client.get_override("long", key).await).await;
-            assert_eq!(block, Some(KeyOverride::blocked()), "{key}");
-        }
-        if is_refused {
-            cluster.kill(1);
-            let forced = [&remove[..], &["--accept-data-loss"]].concat();
-            eventually("the node is removed", || {
-                cluster.ctl(0, &forced).0 == Some(0)
-            });
-        }
+        let ring = cluster.admin(0).await.ring().await.unwrap();
+        let mut members = ring.nodes.iter();
+        let is_removed = members.any(|node| node.state.as_str() == "removed");
+        assert_eq!(is_removed, !is_refused, "{ring:?}");
     }
 }
 

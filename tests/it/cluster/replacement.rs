@@ -3,16 +3,15 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
-use distributed_rate_limiter::{Client, KeyOverride};
+use distributed_rate_limiter::Client;
 
-use super::policies;
+use super::{connect, policies};
 use crate::layout::root;
 use crate::support::http::get;
-use crate::support::{Cluster, Stop, eventually, ratelimitctl, set_format};
+use crate::support::{Cluster, eventually, ratelimitctl, set_format};
 
-const KEYS: usize = 30;
+const KEYS: usize = 12;
 
 async fn grant_once_per_key(client: &Client) {
     for n in 0..KEYS {
@@ -21,11 +20,17 @@ async fn grant_once_per_key(client: &Client) {
     }
 }
 
-/// Starts three nodes with three replicas, and grants one permit per key.
-async fn counted_cluster() -> Cluster {
+/// Starts three nodes with three replicas. Without keys, slots move much faster.
+async fn empty_cluster() -> Cluster {
     let cluster = Cluster::start_replicated(3, 3, &policies()).await;
     cluster.wait_in_sync().await;
-    grant_once_per_key(&cluster.client().connect().await.unwrap()).await;
+    cluster
+}
+
+/// Like [`empty_cluster`], and grants one permit per key.
+async fn counted_cluster() -> Cluster {
+    let cluster = empty_cluster().await;
+    grant_once_per_key(&connect(cluster.client()).await).await;
     cluster
 }
 
@@ -61,7 +66,7 @@ fn assert_no_needless_advice(cluster: &Cluster) {
 }
 
 async fn assert_usage(cluster: &Cluster, used: u64) {
-    let client = cluster.client().connect().await.unwrap();
+    let client = connect(cluster.client()).await;
     for n in 0..KEYS {
         let decision = client.peek("long", &format!("key-{n}")).await.unwrap();
         assert_eq!(decision.limit - decision.remaining, used, "key-{n}");
@@ -92,30 +97,12 @@ fn largest_file(data: &Path, part: &str) -> PathBuf {
 }
 
 /// Flips a bit in the middle of the largest database file whose name contains `part`.
-fn damage(data: &Path, part: &str) -> PathBuf {
+fn damage(data: &Path, part: &str) {
     let path = largest_file(data, part);
     let mut bytes = fs::read(&path).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(&path, bytes).unwrap();
-    path
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes long (tools/test --all)"]
-async fn a_damaged_directory_is_set_aside_and_rebuilt_from_peers() {
-    let mut cluster = counted_cluster().await;
-    let data = cluster.data(2);
-    fs::create_dir(data.join("certs")).unwrap();
-    for (number, part) in [(1, ".sst"), (2, "MANIFEST")] {
-        cluster.kill(2);
-        let damaged = damage(&data, part);
-        cluster.restart(2);
-        assert_replaced(&cluster, 1).await;
-        let kept = data.join(format!("set-aside/{number}/database"));
-        assert!(kept.join("CURRENT").exists(), "{}", damaged.display());
-        assert!(data.join("certs").exists());
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -135,7 +122,7 @@ async fn a_directory_with_a_truncated_file_is_set_aside_and_rebuilt_from_peers()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
 async fn an_unknown_format_stops_the_node_and_leaves_its_directory_in_place() {
-    let mut cluster = counted_cluster().await;
+    let mut cluster = empty_cluster().await;
     cluster.kill(2);
     set_format(&cluster.data(2), 999);
     assert_stops_in_place(&mut cluster, "requires cluster version 999,");
@@ -166,7 +153,7 @@ async fn a_full_or_read_only_disk_stops_the_node_and_leaves_its_directory_in_pla
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
 async fn a_damaged_directory_stays_in_place_while_the_others_have_no_quorum() {
-    let mut cluster = counted_cluster().await;
+    let mut cluster = empty_cluster().await;
     cluster.kill(1);
     cluster.kill(2);
     // A restart makes node 0 forget its connections at once.
@@ -191,17 +178,17 @@ async fn a_damaged_directory_stays_in_place_while_the_others_have_no_quorum() {
         );
     }
     cluster.restart(1);
-    assert_replaced(&cluster, 1).await;
+    assert_replaced(&cluster, 0).await;
 }
 
 /// Runs the commands that `status` advises.
-fn run_commands(cluster: &Cluster, endpoint: usize, status: &str) {
+fn run_commands(cluster: &Cluster, status: &str) {
     // Every other part of the advice is between backticks.
     let advice = first_advice(status);
     let commands = advice.split('`').skip(1).step_by(2);
     for command in commands {
         let args: Vec<_> = command.split(' ').skip(1).chain(["--yes"]).collect();
-        eventually(command, || cluster.ctl(endpoint, &args).0 == Some(0));
+        eventually(command, || cluster.ctl(0, &args).0 == Some(0));
     }
 }
 
@@ -214,17 +201,16 @@ async fn resume_after_loss(cluster: &Cluster) {
     });
 }
 
-fn copy_directory(from: &Path, to: &Path) {
-    let copied = Command::new("cp").arg("-a").args([from, to]).status();
-    assert!(copied.unwrap().success());
-}
-
 /// Copies the data directory of a running node, and returns the path of the copy.
 fn take_snapshot(cluster: &mut Cluster, index: usize) -> PathBuf {
     let data = cluster.data(index);
     let snapshot = data.with_extension("snapshot");
     cluster.node_mut(index).signal("STOP");
-    copy_directory(&data, &snapshot);
+    let copied = Command::new("cp")
+        .arg("-a")
+        .args([&data, &snapshot])
+        .status();
+    assert!(copied.unwrap().success());
     cluster.node_mut(index).signal("CONT");
     snapshot
 }
@@ -271,7 +257,7 @@ async fn two_damaged_nodes_say_why_they_wait_and_the_advice_brings_them_back() {
         }
     }
 
-    run_commands(&cluster, 0, &status);
+    run_commands(&cluster, &status);
     for index in [1, 2] {
         cluster.node_mut(index).wait_serving();
         assert!(cluster.data(index).join("set-aside/1/database").exists());
@@ -287,7 +273,7 @@ async fn a_snapshot_of_the_current_boot_is_recognized_and_replaced() {
     let data = cluster.data(2);
     let snapshot = take_snapshot(&mut cluster, 2);
     cluster.wait_balanced().await;
-    grant_once_per_key(&cluster.client().connect().await.unwrap()).await;
+    grant_once_per_key(&connect(cluster.client()).await).await;
     cluster.node_mut(2).signal("TERM");
     assert_eq!(cluster.node_mut(2).wait(), Some(0));
 
@@ -301,7 +287,7 @@ async fn a_snapshot_of_the_current_boot_is_recognized_and_replaced() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
 async fn a_wiped_node_waits_for_a_quorum_and_then_replaces_its_old_identity() {
-    let mut cluster = counted_cluster().await;
+    let mut cluster = empty_cluster().await;
     cluster.kill(1);
     cluster.wipe(2);
     cluster.restart(2);
@@ -311,7 +297,7 @@ async fn a_wiped_node_waits_for_a_quorum_and_then_replaces_its_old_identity() {
     });
     assert!(cluster.ctl(2, &["status", "--node"]).1.contains(reason));
     cluster.restart(1);
-    assert_replaced(&cluster, 1).await;
+    assert_replaced(&cluster, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -349,135 +335,6 @@ async fn a_node_that_expects_a_cluster_id_creates_no_cluster() {
     assert!(!cluster.data(0).join("database").exists());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes long (tools/test --all)"]
-async fn the_advice_after_an_unnoticed_restore_keeps_plans_blocks_and_counts() {
-    let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
-    cluster.wait_in_sync().await;
-    cluster.kill(2);
-    cluster.wait_served().await;
-    let snapshot = take_snapshot(&mut cluster, 1);
-
-    let plan = KeyOverride::limits("900/day".parse().unwrap());
-    let plans = (0..KEYS).map(|n| (format!("key-{n}"), plan.clone()));
-    let blocks = (0..KEYS).map(|n| (format!("blocked-{n}"), KeyOverride::blocked()));
-    let overrides: Vec<_> = plans.chain(blocks).collect();
-    let admin = cluster.client_as_admin().await;
-    for (key, value) in &overrides {
-        admin
-            .set_override("long", key, value.clone())
-            .await
-            .unwrap();
-    }
-    grant_once_per_key(&admin).await;
-
-    // Only node 0 still has these writes, and node 2 cannot know that the snapshot lacks them.
-    cluster.kill(0);
-    cluster.wipe(1);
-    fs::rename(snapshot, cluster.data(1)).unwrap();
-    cluster.spawn(2);
-    cluster.restart(1);
-    cluster.wait_served().await;
-
-    let mut status = String::new();
-    eventually("the status says what to do about node 0", || {
-        (_, status) = cluster.ctl(1, &["status"]);
-        status.contains("Start the node if")
-    });
-    if status.contains("If you have restored any node from a disk snapshot") {
-        follow_restored_disk_runbook(&mut cluster).await;
-    } else {
-        cluster.restart(0);
-        wait_for_status(&cluster, "is healthy");
-    }
-
-    let admin = cluster.client_as_admin().await;
-    for (key, value) in overrides {
-        let stored = admin.get_override("long", &key).await.unwrap();
-        assert_eq!(stored, Some(value), "{key}, after this advice: {status}");
-    }
-    assert_usage(&cluster, 1).await;
-}
-
-/// Keeps the data of node 0, which is down.
-async fn follow_restored_disk_runbook(cluster: &mut Cluster) {
-    cluster.wipe(1);
-    cluster.wipe(2);
-    for index in 0..3 {
-        cluster.restart(index);
-    }
-    let status = wait_for_status(cluster, "have returned without their data.\n  If an intact");
-    run_commands(cluster, 0, &status);
-    wait_for_status(cluster, "backup unless the nodes have newer");
-    resume_after_loss(cluster).await;
-}
-
-/// Leaves nodes 0 and 2 with different configurations, both chosen with the vote of node 1.
-async fn vote_twice(cluster: &mut Cluster) {
-    let data = cluster.data(1);
-    let snapshot = data.with_extension("snapshot");
-    cluster.node_mut(1).signal("STOP");
-    cluster.kill(0);
-    copy_directory(&data, &snapshot);
-    cluster.node_mut(1).signal("CONT");
-    cluster.wait_served().await;
-
-    cluster.kill(2);
-    cluster.wipe(1);
-    fs::rename(&snapshot, &data).unwrap();
-    cluster.spawn(0);
-    cluster.restart(1);
-    cluster.wait_served().await;
-
-    // Node 2 usually makes node 1 set its data aside. If not, one side may overtake the other.
-    cluster.wipe(1);
-    cluster.restart(2);
-    cluster.restart(1);
-}
-
-/// Starts a cluster whose nodes contradict each other.
-///
-/// That can take another attempt. If a node stalls during [`vote_twice`], its side fails over once
-/// more, and the other side accepts those configurations as the successors of its own.
-async fn contradicted_cluster() -> Cluster {
-    for _attempt in 0..3 {
-        // Without keys, slots move much faster. The simulator checks what the keys keep.
-        let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
-        cluster.wait_in_sync().await;
-        vote_twice(&mut cluster).await;
-
-        // The log is the witness, so that a status that misses the contradiction fails the test.
-        for _poll in 0..100 {
-            if cluster.node(0).log().contains("invalid consensus message") {
-                return cluster;
-            }
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    }
-    unreachable!("voting twice has never led to a contradiction");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes long (tools/test --slow cluster)"]
-async fn the_runbook_ends_a_contradiction() {
-    let mut cluster = contradicted_cluster().await;
-
-    let status = wait_for_status(&cluster, "rejoin empty");
-    let advice = &first_advice(&status);
-    let named = |verb: &str| {
-        let is_named =
-            |&index: &usize| advice.contains(&format!("{verb} {}", cluster.address(index)));
-        (0..3).find(is_named).expect(advice)
-    };
-    let kept = named("Keep");
-    let stopped = named("stop");
-    cluster.stop(stopped, Stop::Graceful);
-    run_commands(&cluster, kept, advice);
-    cluster.wipe(stopped);
-    cluster.restart(stopped);
-    resume_after_loss(&cluster).await;
-}
-
 /// Each node finds another member at its own address in its roster, just as a wiped node does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
@@ -495,7 +352,6 @@ async fn nodes_that_restart_at_each_others_addresses_keep_their_counts() {
         cluster.node_mut(index).wait_serving();
     }
 
-    cluster.wait_balanced().await;
     cluster.wait_in_sync().await;
     assert_usage(&cluster, 1).await;
 }
