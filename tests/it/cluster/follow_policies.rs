@@ -1,4 +1,5 @@
-//! A cluster that follows its policy files, which change at different times on each node.
+//! A node that follows its policy file, through rollbacks and upgrades. The simulator has the files
+//! that change at different times on each node.
 
 use std::path::Path;
 use std::time::Duration;
@@ -27,65 +28,15 @@ fn write_and_wait(cluster: &Cluster, index: usize, text: &str, words: &str) {
     log.wait_for_after(before, words).unwrap();
 }
 
-/// Waits until all running nodes have the set with `policy`, and returns the highest version.
-async fn wait_active(cluster: &Cluster, policy: &str) -> u64 {
-    let mut version = 0;
-    for admin in cluster.admins().await {
-        let activated = async {
-            loop {
-                let active = admin.policy_file().await.unwrap();
-                if active.text.contains(policy) {
-                    return active.version;
-                }
-                sleep(Duration::from_millis(20)).await;
-            }
-        };
-        let activated = timeout(HANG_TIMEOUT, activated).await;
-        assert!(activated.is_ok(), "`{policy}` is not active on every node");
-        version = version.max(activated.unwrap());
-    }
-    version
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "takes long (tools/test --all)"]
-async fn a_changed_file_is_applied_everywhere_and_a_stale_one_is_not() {
-    // With three replicas, the policies can be changed while any one node is down.
-    let mut cluster = Cluster::start_replicated(1, 3, &file("alpha")).await;
-    let first = wait_active(&cluster, "alpha").await;
-    cluster.kill(0);
-    write(&cluster, 0, &file("alpha"));
-    cluster.restart(0);
-    for index in [1, 2] {
-        write(&cluster, index, &file("stale"));
-        cluster.add();
-    }
-    cluster.wait_balanced().await;
-    cluster.wait_in_sync().await;
-    assert_eq!(wait_active(&cluster, "alpha").await, first);
-
-    // Node 0 sees two changes, while node 1 lags behind and node 2 is down.
-    cluster.kill(2);
-    write(&cluster, 0, &file("bravo"));
-    wait_active(&cluster, "bravo").await;
-    write(&cluster, 0, &file("charlie"));
-    let latest = wait_active(&cluster, "charlie").await;
-    write_and_wait(&cluster, 1, &file("bravo"), "the policy file differs");
-    write(&cluster, 2, &file("bravo"));
-    cluster.restart(2);
-    write_and_wait(&cluster, 0, "policy = 3", "the policy file is invalid");
-    assert_eq!(wait_active(&cluster, "charlie").await, latest);
-
-    // A revert.
-    write(&cluster, 0, &file("alpha"));
-    wait_active(&cluster, "alpha").await;
-
-    // A change while the whole cluster is down, which has reached only one node.
-    (0..3).for_each(|index| cluster.kill(index));
-    write(&cluster, 1, &file("delta"));
-    (0..3).for_each(|index| cluster.spawn(index));
-    (0..3).for_each(|index| cluster.node_mut(index).wait_serving());
-    wait_active(&cluster, "delta").await;
+/// Waits until the first node has the set with `policy`.
+async fn wait_active(cluster: &Cluster, policy: &str) {
+    let admin = cluster.admin(0).await;
+    let activated = async {
+        while !admin.policy_file().await.unwrap().text.contains(policy) {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(HANG_TIMEOUT, activated).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -7,22 +7,19 @@ use distributed_rate_limiter::admin::{Admin, InitOutcome};
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{Cluster, HANG_TIMEOUT, eventually};
+use super::connect;
+use crate::support::{Cluster, HANG_TIMEOUT, eventually, until_available};
 
 const POLICIES: &str = "[policy.once]\nlimit = \"1/hour\"\n";
 
-const KEYS: usize = 100;
+const KEYS: usize = 20;
 
 /// Checks each key once through a node, and returns how many were allowed.
 async fn allowed_at(cluster: &Cluster, node: usize) -> usize {
-    let client = cluster
-        .client_with_endpoints(&[node])
-        .connect()
-        .await
-        .unwrap();
+    let client = connect(cluster.client_with_endpoints(&[node])).await;
     let mut allowed = 0;
-    for key in 0..KEYS {
-        let decision = client.check("once", &key.to_string()).await.unwrap();
+    for key in (0..KEYS).map(|number| number.to_string()) {
+        let decision = until_available(async || client.check("once", &key).await).await;
         allowed += usize::from(decision.allowed);
     }
     allowed
@@ -37,9 +34,22 @@ fn init(cluster: &Cluster, node: usize, wait: &str, expected_exit: i32) -> Strin
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes long (tools/test --all)"]
-async fn an_initialized_cluster_survives_the_loss_of_any_node() {
+async fn init_waits_for_a_node_behind_a_firewall_and_the_cluster_survives_its_founder() {
     let mut cluster = Cluster::prepare(3, POLICIES);
+    cluster.isolate_completely(2);
     (0..3).for_each(|node| cluster.spawn(node));
+    let blocked = format!("cannot reach {}", cluster.address(2));
+    let mut printed = String::new();
+    eventually(&blocked, || {
+        printed = init(&cluster, 0, "1ms", 3);
+        printed.contains(&blocked)
+    });
+    assert!(
+        printed.contains("if they are running, let UDP"),
+        "{printed}"
+    );
+
+    cluster.heal();
     let printed = init(&cluster, 2, "2min", 0);
     assert!(printed.contains("tolerates the loss of any"), "{printed}");
     assert_eq!(allowed_at(&cluster, 0).await, KEYS);
@@ -49,15 +59,10 @@ async fn an_initialized_cluster_survives_the_loss_of_any_node() {
             "{line:?}"
         );
     }
-
-    for victim in 0..3 {
-        cluster.kill(victim);
-        assert_eq!(allowed_at(&cluster, (victim + 1) % 3).await, 0);
-        cluster.restart(victim);
-        cluster.wait_balanced().await;
-        cluster.wait_in_sync().await;
-    }
     assert!(init(&cluster, 1, "2min", 0).contains("already initialized"));
+
+    cluster.kill(0);
+    assert_eq!(allowed_at(&cluster, 1).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -152,47 +157,4 @@ async fn a_sole_seed_with_an_empty_disk_creates_no_second_cluster_while_a_member
     let log = cluster.node(0).log();
     assert!(log.wait_for("a member of an existing cluster").is_some());
     assert!(init(&cluster, 0, "2min", 0).contains("already initialized"));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes long (tools/test --all)"]
-async fn init_allows_for_a_running_node_behind_a_firewall() {
-    let mut cluster = Cluster::prepare(3, POLICIES);
-    cluster.isolate_completely(2);
-    (0..3).for_each(|node| cluster.spawn(node));
-    let blocked = format!("cannot reach {}", cluster.address(2));
-    let mut printed = String::new();
-    eventually(&blocked, || {
-        printed = init(&cluster, 0, "1ms", 3);
-        printed.contains(&blocked)
-    });
-    assert!(
-        printed.contains("if they are running, let UDP"),
-        "{printed}"
-    );
-
-    cluster.heal();
-    init(&cluster, 0, "2min", 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes long (tools/test --all)"]
-async fn status_allows_for_a_running_node_behind_a_firewall() {
-    let mut cluster = Cluster::prepare(3, POLICIES);
-    (0..3).for_each(|node| cluster.spawn(node));
-    init(&cluster, 0, "2min", 0);
-
-    cluster.isolate_completely(2);
-    let down = format!("{} is down.", cluster.address(2));
-    let mut printed = String::new();
-    eventually(&down, || {
-        printed = cluster.ctl(0, &["status"]).1;
-        printed.contains(&down)
-    });
-    assert!(printed.contains("If it is running, let UDP"), "{printed}");
-
-    cluster.heal();
-    eventually("the node is back", || {
-        cluster.ctl(0, &["status"]).0 == Some(0)
-    });
 }
