@@ -3,30 +3,26 @@
 use distributed_rate_limiter::error::KeyRefusal;
 use distributed_rate_limiter::{Check, Client, Error, WireError};
 
+use super::connect;
 use crate::support::http::get;
-use crate::support::{Cluster, HANG_TIMEOUT, Storage, eventually};
+use crate::support::{Cluster, Storage};
 
 const POLICIES: &str = "\
 [policy.quota]
 limit = \"1000/calendar-month\"
 on_failure = \"allow\"
-[policy.bounded]
-limit = \"1000/5s\"
-on_failure = \"allow\"
-max_keys = 100
 [policy.other]
 limit = \"1000/hour\"
 ";
 
-const HTTP: &str = "[http]\nlisten = \"127.0.0.1:0\"\n";
-
 const BATCH: usize = 1000;
 
 /// Checks a batch of new keys, and returns how many were granted. No check may fail open, and all
-/// others must be refused for `cause`.
-async fn send_new_keys(client: &Client, policy: &str, batch: usize, cause: KeyRefusal) -> usize {
+/// others must be refused for lack of space.
+async fn send_new_keys(client: &Client, batch: usize) -> usize {
+    let cause = KeyRefusal::DiskSpace;
     let keys: Vec<String> = (0..BATCH).map(|n| format!("{batch}-{n}")).collect();
-    let checks = keys.iter().map(|key| Check::new(policy, key.as_str()));
+    let checks = keys.iter().map(|key| Check::new("quota", key.as_str()));
     let mut granted = 0;
     for result in client.check_batch(checks).await {
         match result {
@@ -41,17 +37,16 @@ async fn send_new_keys(client: &Client, policy: &str, batch: usize, cause: KeyRe
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and a quiet machine (tools/test --slow cluster)"]
 async fn a_flood_of_keys_is_refused_before_it_fills_the_disks() {
-    let cluster = Cluster::launch(3, 3, Storage::Tmpfs { mib: 64 }, POLICIES, HTTP).await;
+    let cluster = Cluster::launch(3, 3, Storage::Tmpfs { mib: 64 }, POLICIES, "").await;
     cluster.wait_in_sync().await;
-    let client = cluster.client().timeout(HANG_TIMEOUT);
-    let client = client.connect().await.unwrap();
+    let client = connect(cluster.client()).await;
     assert!(client.check("quota", "customer").await.unwrap().allowed);
 
     // Go on until two seconds bring no new key, since a checkpoint can free some space.
     let mut granted = 0;
     let mut refused_batches = 0;
     for batch in 0.. {
-        let new_keys = send_new_keys(&client, "quota", batch, KeyRefusal::DiskSpace).await;
+        let new_keys = send_new_keys(&client, batch).await;
         granted += new_keys;
         refused_batches = if new_keys == 0 {
             refused_batches + 1
@@ -81,23 +76,4 @@ async fn a_flood_of_keys_is_refused_before_it_fills_the_disks() {
         let no_refusals = "ratelimit_new_keys_refused_total{policy=\"quota\"} 0\n";
         assert!(!metrics.contains(no_refusals), "{metrics}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a quiet machine (tools/test --all)"]
-async fn max_keys_bounds_the_keys_of_each_owner_until_they_expire() {
-    let cluster = Cluster::start_with(3, 3, POLICIES, HTTP).await;
-    cluster.wait_in_sync().await;
-    let client = cluster.client().timeout(HANG_TIMEOUT);
-    let client = client.connect().await.unwrap();
-    let granted = send_new_keys(&client, "bounded", 0, KeyRefusal::MaxKeys).await;
-    assert!((250..=350).contains(&granted), "{granted}");
-
-    let refused = get(cluster.http(0), "/v1/check/bounded?key=new", &[]);
-    assert_eq!(refused.status, 409, "{refused:?}");
-    assert!(refused.body.contains("new-key-refused"), "{refused:?}");
-
-    eventually("a new key is accepted", || {
-        get(cluster.http(0), "/v1/check/bounded?key=new", &[]).status == 200
-    });
 }

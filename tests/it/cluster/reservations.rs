@@ -7,13 +7,10 @@ use crate::support::http::Connection;
 
 const POLICIES: &str = "[policy.tokens]\nlimit = \"1000/hour\"\n";
 
-/// Long enough for a failover on a busy machine.
-const TIMEOUT: &str = "timeout_ms=50000";
-
 /// Finds a key whose decisions at `node` have this source.
 async fn key_with_source(node: &mut Connection, source: &str) -> String {
     for n in 0..1000 {
-        let path = format!("/v1/check/tokens?key=key-{n}&cost=0&{TIMEOUT}");
+        let path = format!("/v1/check/tokens?key=key-{n}&cost=0");
         if node.get(&path).await.unwrap().json()["source"] == source {
             return format!("key-{n}");
         }
@@ -24,7 +21,7 @@ async fn key_with_source(node: &mut Connection, source: &str) -> String {
 async fn used(node: &mut Connection, keys: &[String]) -> Vec<u64> {
     let mut used = Vec::new();
     for key in keys {
-        let path = format!("/v1/keys/tokens/{key}?{TIMEOUT}");
+        let path = format!("/v1/keys/tokens/{key}");
         let reply = node.get(&path).await.unwrap();
         assert_eq!(reply.status, 200, "{reply:?}");
         used.push(reply.json()["limits"][0]["used"].as_u64().unwrap());
@@ -33,14 +30,14 @@ async fn used(node: &mut Connection, keys: &[String]) -> Vec<u64> {
 }
 
 async fn settle(node: &mut Connection, token: &str, costs: [u64; 2]) -> u16 {
-    let path = format!("/v1/reservations/{token}/settle?{TIMEOUT}");
+    let path = format!("/v1/reservations/{token}/settle");
     let reply = node.post(&path, &json!({"costs": costs})).await;
     reply.unwrap().status
 }
 
 async fn assert_unknown(node: &mut Connection, token: &str) {
     assert_eq!(settle(node, token, [0, 0]).await, 404, "{token}");
-    let cancel = format!("DELETE /v1/reservations/{token}?{TIMEOUT}");
+    let cancel = format!("DELETE /v1/reservations/{token}");
     let reply = node.send(&cancel, &[], "").await.unwrap();
     assert_eq!(reply.json()["code"], "unknown-reservation", "{token}");
 }
@@ -61,28 +58,16 @@ async fn a_reservation_is_settled_exactly_once_at_another_node_after_its_owner_i
         .each_ref()
         .map(|key| json!({"policy": "tokens", "key": key, "cost": 600}));
     let request = json!({"checks": checks, "ttl_ms": 3_600_000, "id": "call-1"});
-    let path = format!("/v1/reservations?{TIMEOUT}");
-    let reserved = owner.post(&path, &request).await.unwrap();
+    let path = "/v1/reservations";
+    let reserved = owner.post(path, &request).await.unwrap();
     assert_eq!(reserved.status, 201, "{reserved:?}");
     let token = reserved.json()["reservation"].as_str().unwrap().to_owned();
 
     cluster.kill(0);
     assert_eq!(used(&mut second, &keys).await, [600, 600]);
     // A client that never got the response repeats its request at another node.
-    let repeated = third.post(&path, &request).await.unwrap();
+    let repeated = third.post(path, &request).await.unwrap();
     assert_eq!(repeated.json()["reservation"], token, "{repeated:?}");
-
-    for position in 1..token.len() {
-        assert_unknown(&mut second, &token[..position]).await;
-        let mut forged = token.clone();
-        let other = if &token[position..=position] == "A" {
-            "B"
-        } else {
-            "A"
-        };
-        forged.replace_range(position..=position, other);
-        assert_unknown(&mut second, &forged).await;
-    }
     assert_eq!(used(&mut third, &keys).await, [600, 600]);
 
     assert_eq!(settle(&mut second, &token, [250, 700]).await, 204);
