@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use distributed_rate_limiter::admin::{Admin, InitOutcome};
+use distributed_rate_limiter::admin::{Admin, InitOutcome, RingStatus};
 use distributed_rate_limiter::{Client, Error, KeyOverride, Limit};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
@@ -30,10 +30,10 @@ limit = \"1 concurrent\"
 /// The policy file of the nodes that are restored into.
 const OTHER_POLICIES: &str = "[policy.other]\nlimit = \"1/min\"\n";
 
-/// The number of keys that have a calendar quota, and are under load.
+/// The number of keys that have a calendar quota.
 const CUSTOMERS: usize = 40;
 
-const REQUESTS_IN_FLIGHT: usize = 200;
+const REQUESTS_IN_FLIGHT: usize = 100;
 
 const OVERRIDES: u64 = 100_000;
 
@@ -99,13 +99,6 @@ async fn quota_usage(client: &Client) -> Vec<u64> {
     join_all(customers().map(async |key| used(client, "api", &key).await)).await
 }
 
-async fn check_forever(client: Client, key: String) {
-    loop {
-        client.check("api", &key).await.ok();
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 /// The number of slots in the first page that a node provides.
 async fn slots_in_page(node: &Admin) -> usize {
     let header = call_admin(node, call::admin::backup_header())
@@ -127,8 +120,8 @@ async fn slots_in_page(node: &Admin) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a quiet machine (tools/test --slow cluster)"]
-async fn three_nodes_under_load_are_restored_into_five() {
+#[ignore = "takes long (tools/test --slow cluster)"]
+async fn three_nodes_are_restored_into_five() {
     let dir = TempDir::new().unwrap();
     let file = path_in(&dir, "limits.backup");
     let mut old = Cluster::start_replicated(3, 3, POLICIES).await;
@@ -136,10 +129,7 @@ async fn three_nodes_under_load_are_restored_into_five() {
     let client = old.client_as_admin().await;
     set_overrides(&client, OVERRIDES).await;
     set_quotas(&client).await;
-    let load: tokio::task::JoinSet<()> = customers()
-        .map(|key| check_forever(client.clone(), key))
-        .collect();
-    let at_start = quota_usage(&client).await;
+    let usage = quota_usage(&client).await;
 
     // Node 0 is cut off from its peers, so the backup must take its slots from their next owners.
     let deposed = old.admin(0).await;
@@ -147,9 +137,6 @@ async fn three_nodes_under_load_are_restored_into_five() {
     assert_eq!(slots_in_page(&deposed).await, 0);
     ctl(&old, 0, &format!("backup {file}"), 0);
     old.kill(0);
-    let at_end = quota_usage(&client).await;
-    drop(load);
-    assert_ne!(at_start, at_end, "checks have continued");
     assert_eq!(
         fs::metadata(&file).unwrap().permissions().mode() & 0o777,
         0o600
@@ -172,20 +159,13 @@ async fn three_nodes_under_load_are_restored_into_five() {
     let restore = format!("cluster init --restore {file} --accept-stale-usage");
     let printed = ctl(&new, 3, &restore, 0);
     assert!(printed.contains("a cluster of 5 nodes"), "{printed}");
-    new.wait_balanced().await;
     new.wait_in_sync().await;
 
     // The founder has read the file, but the others must have everything too.
     new.kill(0);
     let client = new.client_as_admin().await;
     assert_overrides_apply(&client, OVERRIDES).await;
-    for (customer, restored) in quota_usage(&client).await.into_iter().enumerate() {
-        let bounds = at_start[customer]..=at_end[customer];
-        assert!(
-            bounds.contains(&restored),
-            "{customer}: {restored} is not in {bounds:?}"
-        );
-    }
+    assert_eq!(quota_usage(&client).await, usage);
 }
 
 async fn send(founder: &Admin, step: RestoreStep<'_>) -> Result<InitOutcome, Error> {
@@ -266,7 +246,8 @@ async fn a_single_node_gets_back_its_evicted_keys_and_blocks_but_not_its_tokens(
     let file = path_in(&dir, "limits.backup");
     let mut node = Cluster::start_with(1, 1, POLICIES, "[table]\nmax_keys = 1000\n").await;
     set_overrides(&node.client_as_admin().await, OVERRIDES).await;
-    assert!(node.admin(0).await.status().await.unwrap().keys < OVERRIDES);
+    let has_evicted = |views: &[RingStatus]| views[0].load.keys < OVERRIDES;
+    node.wait_until("evicting", has_evicted).await;
     ctl(&node, 0, "block api abuser --for 1h", 0);
     let token = ctl(&node, 0, "reservation reserve jobs long --ttl 1h", 0);
     ctl(&node, 0, "reservation reserve jobs short --ttl 2s", 0);

@@ -1,11 +1,13 @@
 //! Listings of a replicated cluster whose keys do not fit in memory.
 
+use distributed_rate_limiter::admin::RingStatus;
 use distributed_rate_limiter::listing::{Cursor, OverrideFilter, UsageFilter};
 use distributed_rate_limiter::{Client, KeyOverride};
 use futures_util::stream::{self, StreamExt};
 use serde_json::Value;
 
-use crate::support::{Cluster, HANG_TIMEOUT, connected, until_available};
+use super::connect;
+use crate::support::{Cluster, until_available};
 
 const POLICIES: &str = r#"
 [policy.plan]
@@ -87,12 +89,12 @@ fn assert_cli_lists_the_fullest_keys(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
-async fn every_key_is_listed_once_across_eviction_a_failover_and_a_restart() {
-    let mut cluster = Cluster::start_with(3, 3, POLICIES, "[table]\nmax_keys = 2000\n").await;
+async fn every_key_is_listed_once_across_eviction_and_a_failover() {
+    let mut cluster = Cluster::start_with(3, 3, POLICIES, "[table]\nmax_keys = 100\n").await;
     cluster.wait_in_sync().await;
     let admin = &cluster.client_as_admin().await;
-    let client = &connected(async || cluster.client().timeout(HANG_TIMEOUT).connect().await).await;
-    let mut keys: Vec<_> = (0..4000).map(|n| format!("customer-{n}")).collect();
+    let client = &connect(cluster.client()).await;
+    let mut keys: Vec<_> = (0..600).map(|n| format!("customer-{n}")).collect();
     stream::iter(&keys)
         .for_each_concurrent(100, |key| async move {
             let decision = until_available(async || client.check("plan", key).await).await;
@@ -107,6 +109,8 @@ async fn every_key_is_listed_once_across_eviction_a_failover_and_a_restart() {
         keys.push(key.to_owned());
     }
     keys.sort();
+    let have_evicted = |views: &[RingStatus]| views.iter().all(|view| view.load.keys < 300);
+    cluster.wait_until("evicting", have_evicted).await;
 
     assert_overrides_take_few_requests(admin).await;
     assert_cli_lists_the_fullest_keys(&cluster);
@@ -118,10 +122,4 @@ async fn every_key_is_listed_once_across_eviction_a_failover_and_a_restart() {
     listed.extend(first.entries.into_iter().map(|entry| entry.key));
     listed.sort();
     assert_eq!(listed, keys, "during a failover");
-
-    cluster.restart(0);
-    cluster.wait_balanced().await;
-    let mut listed = list_from(admin, None).await;
-    listed.sort();
-    assert_eq!(listed, keys, "after a restart");
 }

@@ -2,19 +2,21 @@
 //!
 //! `RATELIMIT_TEST_OVERRIDES=1000000` sets their number.
 
+use distributed_rate_limiter::admin::RingStatus;
 use distributed_rate_limiter::{KeyOverride, Limit};
 use futures_util::stream::{self, StreamExt};
 
+use super::connect;
 use crate::support::http::get;
-use crate::support::{Cluster, HANG_TIMEOUT, until_available};
+use crate::support::{Cluster, until_available};
 
 const POLICIES: &str = "[policy.api]\nlimit = \"1/min\"\n";
 
 /// The number of requests in flight.
-const BATCH_SIZE: usize = 200;
+const BATCH_SIZE: usize = 100;
 
 fn override_count() -> u64 {
-    std::env::var("RATELIMIT_TEST_OVERRIDES").map_or(20_000, |count| count.parse().unwrap())
+    std::env::var("RATELIMIT_TEST_OVERRIDES").map_or(3_000, |count| count.parse().unwrap())
 }
 
 /// Each key, and a limit that no other key has.
@@ -31,8 +33,7 @@ async fn start_small_node() -> Cluster {
 }
 
 async fn assert_all_apply(cluster: &Cluster, when: &str) {
-    let client = cluster.client().timeout(HANG_TIMEOUT).connect();
-    let client = client.await.unwrap();
+    let client = connect(cluster.client()).await;
     for batch in overrides().chunks(BATCH_SIZE) {
         let checks = batch.iter().map(|(key, _)| ("api", key.as_str()));
         for ((key, limit), result) in batch.iter().zip(client.check_batch(checks).await) {
@@ -41,15 +42,10 @@ async fn assert_all_apply(cluster: &Cluster, when: &str) {
     }
 }
 
-/// Does not hold after a crash: the states replayed from the WAL stay in memory for a while.
-async fn assert_most_are_evicted(cluster: &Cluster) {
-    for (node, status) in cluster.statuses().await {
-        let in_memory = status.keys;
-        assert!(
-            in_memory < override_count() / 5,
-            "node {node}: {in_memory} keys"
-        );
-    }
+async fn wait_until_most_are_evicted(cluster: &Cluster) {
+    let most = override_count() / 5;
+    let have_evicted = |views: &[RingStatus]| views.iter().all(|view| view.load.keys < most);
+    cluster.wait_until("evicting", have_evicted).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -64,8 +60,8 @@ async fn evicted_overrides_apply_and_survive_a_crash_a_hand_off_and_an_export() 
     stream::iter(overrides())
         .for_each_concurrent(BATCH_SIZE, set)
         .await;
+    wait_until_most_are_evicted(&cluster).await;
     assert_all_apply(&cluster, "at first").await;
-    assert_most_are_evicted(&cluster).await;
 
     cluster.kill(0);
     cluster.restart(0);
@@ -88,8 +84,8 @@ async fn evicted_overrides_apply_and_survive_a_crash_a_hand_off_and_an_export() 
     let cluster = start_small_node().await;
     let (code, printed) = cluster.ctl(0, &["override", "import", file]);
     assert_eq!(code, Some(0), "{printed}");
+    wait_until_most_are_evicted(&cluster).await;
     assert_all_apply(&cluster, "after an import").await;
-    assert_most_are_evicted(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

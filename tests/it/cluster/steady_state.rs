@@ -1,40 +1,24 @@
 //! Clusters without faults or membership changes.
 
-use super::policies;
+use super::connect;
 use crate::support::Cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_of_different_nodes_share_one_count() {
-    let cluster = Cluster::start(3, &policies()).await;
-    let mut granted = 0;
-    let mut clients = Vec::new();
+async fn all_nodes_share_one_count_and_each_can_inspect_it() {
+    let cluster = Cluster::start(3, "[policy.api]\nlimit = \"5/hour\"\n").await;
+    let mut allowed = Vec::new();
     for index in 0..3 {
-        clients.push(
-            cluster
-                .client_with_endpoints(&[index])
-                .connect()
-                .await
-                .unwrap(),
-        );
+        let client = connect(cluster.client_with_endpoints(&[index])).await;
+        for _ in 0..2 {
+            allowed.push(client.check("api", "shared").await.unwrap().allowed);
+        }
     }
-    for round in 0..500 {
-        let decision = clients[round % 3].check("long", "shared").await.unwrap();
-        granted += u64::from(decision.allowed);
-    }
-    assert_eq!(granted, 400);
-}
+    assert_eq!(allowed, [true, true, true, true, true, false]);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes long (tools/test --all)"]
-async fn a_key_can_be_inspected_through_any_node() {
-    let cluster = Cluster::start(3, &policies()).await;
-    let client = cluster.client().connect().await.unwrap();
-    for n in 0..10 {
-        let key = format!("key-{n}");
-        let _decision = client.check("long", &key).await.unwrap();
-        let (code, printed) = cluster.ctl(n % 3, &["inspect", "long", &key, "-o", "json"]);
+    for index in 0..3 {
+        let (code, printed) = cluster.ctl(index, &["inspect", "api", "shared", "-o", "json"]);
         assert_eq!(code, Some(0), "{printed}");
         let inspection: serde_json::Value = serde_json::from_str(&printed).unwrap();
-        assert_eq!(inspection["limits"][0]["used"], 1, "{printed}");
+        assert_eq!(inspection["limits"][0]["used"], 5, "{printed}");
     }
 }

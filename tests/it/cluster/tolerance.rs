@@ -1,9 +1,9 @@
-//! A policy with a tolerance, on three real nodes.
+//! A policy with a tolerance, on three real nodes. The simulator checks how much it grants.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
-use distributed_rate_limiter::{Admitted, HeaderKey, RateLimitLayer};
+use distributed_rate_limiter::{Admitted, Client, HeaderKey, RateLimitLayer};
 use http::{HeaderName, Request, Response};
 use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
@@ -11,18 +11,15 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
-use super::assert_within_limit;
+use super::connect;
 use crate::support::http::{Connection, get};
-use crate::support::{Cluster, Granted, HANG_TIMEOUT, now_ns};
+use crate::support::{Cluster, HANG_TIMEOUT, eventually};
 
-const LIMIT: &str = "100/2s";
-
-fn policies() -> String {
-    format!(
-        "policy.api = {{ limit = '{LIMIT}', tolerance = '30%' }}
-        envoy = [{{ domain = 'edge', rule = [{{ match = [{{ key = 'user' }}], policy = 'api' }}] }}]"
-    )
-}
+/// The nodes answer from memory only after a window has passed.
+const POLICIES: &str = "
+policy.api = { limit = '100/2s', tolerance = '30%' }
+envoy = [{ domain = 'edge', rule = [{ match = [{ key = 'user' }], policy = 'api' }] }]
+";
 
 fn answers_from_memory(cluster: &Cluster, index: usize) -> u64 {
     let metrics = get(cluster.http(index), "/metrics", &[]).body;
@@ -63,9 +60,9 @@ async fn until_console_shows_answers_from_memory(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
-async fn every_node_answers_from_memory_and_the_limit_holds() {
+async fn every_node_and_protocol_answers_from_memory_and_denials_and_refunds_work() {
     let settings = "[resp]\nlisten = '127.0.0.1:0'\n";
-    let cluster = Cluster::start_with(3, 3, &policies(), settings).await;
+    let cluster = Cluster::start_with(3, 3, POLICIES, settings).await;
     cluster.wait_in_sync().await;
     let mut connections = Vec::new();
     for index in 0..3 {
@@ -78,7 +75,7 @@ async fn every_node_answers_from_memory_and_the_limit_holds() {
         .await;
         connections.push(connection);
     }
-    let client = cluster.client().connect().await.unwrap();
+    let client = connect(cluster.client()).await;
     until_from_memory(&cluster, 0, async |key| {
         drop(client.check("api", &key).await);
     })
@@ -99,52 +96,26 @@ async fn every_node_answers_from_memory_and_the_limit_holds() {
     .await;
     until_console_shows_answers_from_memory(&cluster).await;
 
-    let mut grants = Vec::new();
-    let denied = timeout(HANG_TIMEOUT, async {
-        for index in (0..3).cycle() {
-            let sent_ns = now_ns();
-            let reply = connections[index]
-                .get("/v1/check/api?key=hot")
-                .await
-                .unwrap();
-            match reply.status {
-                200 => grants.push(Granted {
-                    sent_ns,
-                    received_ns: now_ns(),
-                    cost: 1,
-                }),
-                429 if reply.body.contains("tolerance") => return reply,
-                _ => {}
-            }
-        }
-        unreachable!("the cycle never ends")
+    until_denied_within_the_tolerance(&cluster);
+    assert_refunds_work(&cluster, &client).await;
+}
+
+/// The two checks of a key must fall into one window, so a slow machine may need several keys.
+fn until_denied_within_the_tolerance(cluster: &Cluster) {
+    let mut number = 0;
+    eventually("a denial names the tolerance", || {
+        number += 1;
+        let [_, second] = [60, 20].map(|cost| {
+            let path = format!("/v1/check/api?key=large-{number}&cost={cost}");
+            get(cluster.http(0), &path, &[])
+        });
+        second.status == 429 && second.body.contains("only its tolerance is left")
     });
-    let denial = denied.await.expect("a denial within the tolerance").json();
-    assert!(
-        denial["detail"]
-            .as_str()
-            .unwrap()
-            .contains("only its tolerance is left"),
-        "{denial}"
-    );
-    assert!(grants.len() >= 70, "{} grants", grants.len());
-    assert_within_limit("api", "hot", LIMIT, &grants);
 }
 
 /// The permits that a handler has given back are free again, although other checks of the same
 /// policy are answered from memory.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes long (tools/test --all)"]
-async fn refunds_work_under_a_tolerance() {
-    let cluster = Cluster::start_replicated(3, 3, &policies()).await;
-    let client = cluster.client().connect().await.unwrap();
-    for index in 0..3 {
-        until_from_memory(&cluster, index, async |key| {
-            drop(client.check("api", &key).await);
-        })
-        .await;
-    }
-
+async fn assert_refunds_work(cluster: &Cluster, client: &Client) {
     let decision = client.check("api", "direct").refundable().await.unwrap();
     assert!(decision.grant.is_some());
 
@@ -166,7 +137,7 @@ async fn refunds_work_under_a_tolerance() {
     assert_eq!(usage.limits[0].used, 0);
 
     let without_refunds = layer.refundable(false);
-    until_from_memory(&cluster, 0, async |key| {
+    until_from_memory(cluster, 0, async |key| {
         call(&without_refunds, &key).await;
     })
     .await;
