@@ -18,7 +18,7 @@ const ADMIN: &str = "Authorization: Bearer 0123456789abcdef";
 
 /// Checks the key through `node` until it has been denied `times` times.
 fn deny(cluster: &Cluster, node: usize, times: usize) {
-    let path = "/v1/check/api?key=alice&timeout_ms=10000";
+    let path = "/v1/check/api?key=alice";
     for _ in 0..times {
         eventually("the key is denied", || {
             get(cluster.http(node), path, &[ADMIN]).status == 429
@@ -96,7 +96,7 @@ async fn denials_are_found_through_any_node_and_a_lost_record_is_admitted() {
         admin.ring().await.unwrap().owned() == 0
     })
     .await;
-    let path = "PUT /v1/overrides/api/alice?timeout_ms=10000";
+    let path = "PUT /v1/overrides/api/alice";
     let headers = [ADMIN, "Content-Type: application/json"];
     let blocked = send(
         cluster.http(other),

@@ -13,10 +13,11 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
+use super::connect;
 use crate::cli::online::InProcessNode;
 use crate::resp::RedisConnection;
 use crate::support::http::{Reply, get, send};
-use crate::support::{Cluster, HANG_TIMEOUT, connected, eventually};
+use crate::support::{Cluster, eventually};
 
 const MARK: &str = "sk-live-MARKED";
 const ADMIN_TOKEN: &str = "token-of-the-admin";
@@ -66,7 +67,6 @@ impl Deployment {
             listen = '127.0.0.1:0'
             [http]
             listen = '127.0.0.1:0'
-            timeout = '1min'
             key_from = ['header:x-client-authorization', 'client-address']
             trusted_proxies = 1
             tokens = [
@@ -193,8 +193,7 @@ fn contains(path: &Path, text: &str) -> bool {
 
 /// Takes one permit through each protocol, and then gets the key denied until it is a hot one.
 async fn exceed_through_every_port(test: &Deployment) {
-    let builder = test.cluster.client().timeout(HANG_TIMEOUT);
-    let client = connected(async || builder.clone().connect().await).await;
+    let client = connect(test.cluster.client()).await;
     let mut redis = RedisConnection::open(test.cluster.node(1));
     assert_eq!(redis.send(&format!("AUTH {CLIENT_TOKEN}")), "+OK");
     let entry = json!({"key": "authorization", "value": format!("Bearer {MARK}")});
@@ -370,8 +369,7 @@ async fn a_listed_hash_is_refused_as_the_text_of_a_key_unless_it_is_literal() {
         test.ctl(&format!("{command} api {hash} --literal"), 0);
     }
 
-    let builder = test.cluster.client().timeout(HANG_TIMEOUT);
-    let client = connected(async || builder.clone().connect().await).await;
+    let client = connect(test.cluster.client()).await;
     let refusal = client.reset("api", &hash).await.unwrap_err();
     assert!(refusal.to_string().contains("`KeyHash`"), "{refusal}");
     let admin = test.cluster.client_as_admin().await;
@@ -680,8 +678,7 @@ async fn the_first_credential_hides_the_stored_keys_on_every_node() {
 async fn the_layer_hides_the_keys_from_a_header_whose_name_means_a_credential() {
     let test = Deployment::start(1, API).await;
     test.ctl_in_the_clear(&format!("block api {MARK}"));
-    let builder = test.cluster.client().timeout(HANG_TIMEOUT);
-    let client = connected(async || builder.clone().connect().await).await;
+    let client = connect(test.cluster.client()).await;
     let handler =
         service_fn(async |_: Request<()>| Ok::<_, Infallible>(Response::new(String::new())));
 

@@ -13,12 +13,12 @@ use distributed_rate_limiter::{Client, KeyOverride};
 use ratelimit_core::types::ClusterVersion;
 
 use super::{
-    assert_limits_reached, assert_no_errors, policies, random, verify_limits, wait_for_decisions,
-    workload,
+    assert_limits_reached, assert_no_errors, connect, policies, random, verify_limits,
+    wait_for_decisions, workload,
 };
 use crate::support::{
-    Binaries, Cluster, HANG_TIMEOUT, History, Load, Machine, Node, Sandbox, Workload, eventually,
-    free_address, until_available,
+    Binaries, Cluster, History, Load, Machine, Node, Sandbox, Workload, eventually, free_address,
+    until_available,
 };
 
 /// A policy whose keys all have an override. Without it, they would be denied almost at once.
@@ -162,8 +162,7 @@ async fn three_nodes_under_load_go_up_back_and_up_again_and_are_finalized() {
     let printed = ctl(&cluster, "cluster finalize --yes").unwrap();
     assert!(printed.contains("nothing to finalize"), "{printed}");
 
-    let client = cluster.client().timeout(HANG_TIMEOUT).connect();
-    let client = client.await.unwrap();
+    let client = connect(cluster.client()).await;
     let plan_load = start_load_on_plans(&cluster.client_as_admin().await).await;
     let load = super::load(&client, &mut random("cluster::upgrade"));
 

@@ -9,7 +9,8 @@ use distributed_rate_limiter::{Client, Role};
 use futures_util::stream::{self, StreamExt};
 use serde_json::Value;
 
-use crate::support::{Cluster, HANG_TIMEOUT, connected};
+use super::connect;
+use crate::support::Cluster;
 
 const POLICIES: &str = include_str!("../../../sdk/limits.toml");
 const CASES: &str = include_str!("../../../sdk/conformance.json");
@@ -49,7 +50,7 @@ async fn assert_pass(cluster: &Cluster, client: &Client, cases: Vec<&Value>, con
 }
 
 #[tokio::test]
-#[ignore = "needs a quiet machine (tools/test --all)"]
+#[ignore = "takes long (tools/test --all)"]
 async fn the_client_passes_the_conformance_table() {
     let table: Value = serde_json::from_str(CASES).unwrap();
     let mut ordinary = Vec::new();
@@ -73,9 +74,8 @@ async fn the_client_passes_the_conformance_table() {
     let builder = cluster
         .client()
         .tls(cluster.credentials(Role::Admin))
-        .timeout(HANG_TIMEOUT)
         .denial_cache_size(1000);
-    let client = connected(async || builder.clone().connect().await).await;
+    let client = connect(builder).await;
     assert_pass(&cluster, &client, ordinary, 1).await;
     assert_pass(&cluster, &client, with_faults, CONCURRENT_FAULT_CASES).await;
     drop(cluster);
