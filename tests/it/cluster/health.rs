@@ -1,10 +1,14 @@
 //! The health verdict of `GET /v1/cluster` and `ratelimitctl status`, and readiness.
 
+use std::thread;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use super::{connect, eventually_async, load, policies, random};
 use crate::support::http::get;
-use crate::support::{Cluster, Freezer, Machine, eventually};
+use crate::support::{Cluster, Machine, eventually};
 
 /// Waits until the first node's verdict and the first line of `status` start with
 /// `summary`, and returns the node's view.
@@ -79,7 +83,20 @@ async fn slow_writes_are_blamed_on_the_disk() {
 #[ignore = "takes long (tools/test --all)"]
 async fn a_throttled_node_is_reported_as_short_of_cpu() {
     let cluster = Cluster::start(1, &policies()).await;
-    // Like a cgroup's quota, which would need privileges.
-    let _freezer = Freezer::start(cluster.node(0));
+
+    // Like a cgroup's quota, which would need privileges. The node never runs for as long as its
+    // timer's interval of 50 ms, so the timer is always late.
+    let pid = Pid::from_raw(cluster.node(0).id().cast_signed()).unwrap();
+    let turns = [(Signal::STOP, 160), (Signal::CONT, 30)];
+    let throttle = thread::spawn(move || {
+        for (signal, ms) in turns.into_iter().cycle() {
+            if kill_process(pid, signal).is_err() {
+                return;
+            }
+            thread::sleep(Duration::from_millis(ms));
+        }
+    });
     wait_for_diagnosis(&cluster, "is short of CPU");
+    drop(cluster);
+    throttle.join().unwrap();
 }
