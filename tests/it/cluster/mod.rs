@@ -1,4 +1,7 @@
-//! Clusters of real nodes under load, verified from the history that their clients observed.
+//! Clusters of real nodes, for what the simulator leaves out: RocksDB, signals, ports, certificates,
+//! the command line and HTTP. A load is verified from the history that its clients observed.
+//!
+//! Moving slots is the dearest step of a test once the cluster has a key, because it is then paced.
 
 mod activity;
 mod atomic;
