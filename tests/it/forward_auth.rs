@@ -9,7 +9,6 @@ const BY_ADDRESS: &str = "/v1/forward-auth/policy=api&key_from=client-address";
 
 const NODE_SETTINGS: &str = "[http]
     listen = '127.0.0.1:0'
-    timeout = '1min'
 ";
 
 #[tokio::test]

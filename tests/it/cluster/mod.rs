@@ -1,11 +1,13 @@
-//! Clusters of real nodes under load, verified from the history that their clients observed.
+//! Clusters of real nodes, for what the simulator leaves out: RocksDB, signals, ports, certificates,
+//! the command line and HTTP. A load is verified from the history that its clients observed.
+//!
+//! Moving slots is the dearest step of a test once the cluster has a key, because it is then paced.
 
 mod activity;
 mod atomic;
 mod backup;
 mod chaos;
 mod conformance;
-mod convergence;
 mod corruption;
 mod credentials;
 mod denials;
@@ -15,15 +17,11 @@ mod follow_policies;
 mod health;
 mod init;
 mod key_flood;
-mod leases;
-mod limit_types;
 mod listing;
 mod membership_changes;
 mod node_removal;
 mod outages;
 mod overrides;
-mod partitions;
-mod policy_changes;
 mod power_cut;
 mod quorum_loss;
 mod rehearsal;
@@ -44,11 +42,16 @@ use distributed_rate_limiter::Client;
 use distributed_rate_limiter::policy::Limit;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::support::{
-    Cluster, Granted, History, Load, Workload, eventually, fullest_window, violations,
+    Cluster, Granted, HANG_TIMEOUT, History, Load, Workload, connect, eventually, fullest_window,
+    until_available, violations,
 };
+
+/// The timeout of a client whose calls may wait for a node or a quorum that never answers. Its test
+/// repeats the calls that fail, or allows for them.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Policies with windows both shorter and longer than a test. Only the longest is synced.
 const LIMITS: [(&str, &str); 3] = [
@@ -80,16 +83,32 @@ fn load(client: &Client, random: &mut StdRng) -> Load {
     Load::start(client, &workload(), random.random())
 }
 
-/// Gives the cluster a key, so that it paces its moves as it would in service.
-async fn add_key(cluster: &Cluster) {
-    let client = cluster.client().connect().await.unwrap();
-    assert!(client.check("long", "first").await.unwrap().allowed);
+/// The node that owns the first key of a load, which is the hot one.
+async fn owner_of_hot_key(cluster: &Cluster) -> usize {
+    let found = cluster.admin(0).await.owner("key-0").await.unwrap();
+    let address = found.owner.unwrap().address.unwrap();
+    let is_owner = |&index: &usize| cluster.address(index).to_string() == address;
+    cluster.running().into_iter().find(is_owner).unwrap()
 }
 
 /// Waits for `more` further decisions.
 async fn wait_for_decisions(load: &Load, more: u64) {
     let goal = load.decisions() + more;
     eventually_async("the load makes progress", || load.decisions() >= goal).await;
+}
+
+/// Waits until each key has had a grant that is not degraded.
+async fn wait_until_granted(client: &Client, policy: &str, keys: &[String]) {
+    let all = async {
+        for key in keys {
+            while !(client.check(policy, key).await)
+                .is_ok_and(|item| item.allowed && !item.is_degraded())
+            {
+                sleep(Duration::from_millis(20)).await;
+            }
+        }
+    };
+    timeout(HANG_TIMEOUT, all).await.unwrap();
 }
 
 /// Like [`eventually`], without blocking the runtime.
@@ -141,7 +160,7 @@ async fn assert_grants_counted(client: &Client, history: &History) {
             continue;
         }
         let granted: u64 = granted.iter().map(|granted| granted.cost).sum();
-        let decision = client.peek(policy, key).await.unwrap();
+        let decision = until_available(async || client.peek(policy, key).await).await;
         assert!(!decision.is_degraded(), "{key}: the decision is degraded");
         let counted = decision.limit - decision.remaining;
         assert!(

@@ -486,12 +486,6 @@ impl Cluster {
         self.members[index].listen.ip()
     }
 
-    /// Drops all packets between two nodes.
-    pub(crate) fn partition(&self, one: usize, other: usize) {
-        self.members[one].relay.cut(&Cut::both_ways(self.ip(other)));
-        self.members[other].relay.cut(&Cut::both_ways(self.ip(one)));
-    }
-
     /// Partitions a node from all other nodes, but not from clients.
     pub(crate) fn isolate(&self, index: usize) {
         let others = (0..self.members.len()).filter(|&other| other != index);
@@ -503,12 +497,6 @@ impl Cluster {
             cuts.extend(Cut::both_ways(self.ip(other)));
         }
         self.members[index].relay.cut(&cuts);
-    }
-
-    /// Partitions a node from clients, but not from other nodes.
-    pub(crate) fn isolate_from_clients(&self, index: usize) {
-        let client = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        self.members[index].relay.cut(&Cut::both_ways(client));
     }
 
     /// Partitions a node from all other nodes and from clients.

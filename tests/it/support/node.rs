@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::Duration;
 
 use super::log::{Log, field};
 use super::timeouts::OUTER_TIMEOUT;
@@ -131,13 +130,8 @@ impl Node {
 
     /// Waits for the process to exit. Returns its exit code, or `None` if a signal killed it.
     pub(crate) fn wait(&mut self) -> Option<i32> {
-        self.wait_within(OUTER_TIMEOUT)
-    }
-
-    /// Like [`Self::wait`], for a node that has much to do before it exits.
-    pub(crate) fn wait_within(&mut self, timeout: Duration) -> Option<i32> {
         let mut ended: Option<ExitStatus> = None;
-        eventually_within(timeout, "the node exits", || {
+        eventually_within(OUTER_TIMEOUT, "the node exits", || {
             ended = self.child.try_wait().unwrap();
             ended.is_some()
         });
