@@ -18,7 +18,9 @@ import time
 from cluster import START_TIMEOUT_S, free_port, run_cluster
 from proxy import HANG_TIMEOUT_S, ExpectationError, Message, Proxy, connect, send
 
-STREAMING_CALLERS = 200
+# With the reservations that are repeated in order to be cancelled, these are fewer than the 192
+# checks that a fresh node never sheds.
+STREAMING_CALLERS = 120
 LOAD_CALLERS = 8
 WARNING_INTERVAL_S = 60
 

@@ -51,7 +51,7 @@ func TestBurstUnderAConcurrencyLimitSharesConnections(t *testing.T) {
 	app := limitBy(client, ratelimit.NewCheck("burst", newKey(), limits)).Wrap(handler)
 
 	var wg sync.WaitGroup
-	for range 1000 {
+	for range burst {
 		wg.Go(func() { call(app) })
 	}
 	wg.Wait()

@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -18,24 +17,11 @@ import (
 	"distributed-rate-limiter/ratelimit"
 )
 
-// checkHotKey repeats a check that a busy node has shed, and so has not counted.
-func checkHotKey(t *testing.T, client *ratelimit.Client, policy, key string) (ratelimit.Decision, error) {
-	for {
-		d, err := client.Check(t.Context(), policy, key)
-		refusal, ok := errors.AsType[*ratelimit.Error](err)
-		if !ok || refusal.Code != "key-overloaded" {
-			return d, err
-		}
-		time.Sleep(time.Second)
-	}
-}
-
-func TestConcurrentChecksAreBatchedAndEachGetsItsOwnAnswer(t *testing.T) {
-	relay := newRelay(t)
-	client, key := newClient(t, relay.endpoints), newKey()
+func TestConcurrentChecksEachGetTheirOwnAnswer(t *testing.T) {
+	client, key := newClient(t, cluster.Endpoints), newKey()
 	var allowed atomic.Int64
 	var wg sync.WaitGroup
-	for i := range uint64(1000) { // with three calls each, more than fit in a batch
+	for i := range uint64(burst / 3) {
 		wg.Go(func() {
 			d, err := client.Check(t.Context(), "tokens", fmt.Sprint(key, i), ratelimit.Cost(i))
 			if err != nil || d.Remaining != 1000-i {
@@ -43,23 +29,20 @@ func TestConcurrentChecksAreBatchedAndEachGetsItsOwnAnswer(t *testing.T) {
 			}
 		})
 		wg.Go(func() {
-			if d, err := checkHotKey(t, client, "five", key); err != nil {
+			if d, err := client.Check(t.Context(), "five", key); err != nil {
 				t.Error(err)
 			} else if d.Allowed {
 				allowed.Add(1)
 			}
 		})
 		wg.Go(func() {
-			if _, err := checkHotKey(t, client, "missing", key); !strings.Contains(fmt.Sprint(err), "unknown-policy") {
+			if _, err := client.Check(t.Context(), "missing", key); !strings.Contains(fmt.Sprint(err), "unknown-policy") {
 				t.Errorf("got error %v, want unknown-policy", err)
 			}
 		})
 	}
 	wg.Wait()
 	equal(t, "allowed", allowed.Load(), 5)
-	if requests := relay.count("POST /v1/"); requests > 1500 {
-		t.Errorf("3000 concurrent calls took %d requests", requests)
-	}
 }
 
 func TestStalledRequestDoesNotBlockLaterCalls(t *testing.T) {

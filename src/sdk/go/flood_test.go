@@ -5,7 +5,6 @@ import (
 	"net/http"
 	"strconv"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 
@@ -15,18 +14,13 @@ import (
 
 // Both the client and the policy fail open, so a flood that overloaded either would get through.
 func TestFloodOfADeniedKeyIsDeniedAndCountedInFull(t *testing.T) {
-	const callers = 200
-	const requestsEach = 5
-	for name, c := range map[string]struct {
-		limits  string
-		granted int
-	}{
-		"over its limit": {`["3/hour"]`, 3},
-		"reserving":      {`["3/hour", "1000 concurrent"]`, 3},
-		"blocked":        {`["blocked"]`, 0},
-	} {
-		t.Run(name, func(t *testing.T) {
-			node := startNode(t, "[policy.api]\non_failure = 'allow'\nlimits = "+c.limits)
+	node := startNode(t, `
+		[policy]
+		exhausted = { on_failure = "allow", limits = ["3/hour"] }
+		reserving = { on_failure = "allow", limits = ["3/hour", "1000 concurrent"] }
+		blocked = { on_failure = "allow", limits = ["blocked"] }`)
+	for policy, grants := range map[string]int{"exhausted": 3, "reserving": 3, "blocked": 0} {
+		t.Run(policy, func(t *testing.T) {
 			var degraded atomic.Int64
 			countDegraded := ratelimit.OnOutcome(func(outcome ratelimit.Outcome) {
 				if outcome.Degraded {
@@ -34,23 +28,23 @@ func TestFloodOfADeniedKeyIsDeniedAndCountedInFull(t *testing.T) {
 				}
 			})
 			client := node.Client(t, ratelimit.OnUnavailable(ratelimit.Allow), countDegraded)
-			var granted atomic.Int64
-			app := limitBy(client, ratelimit.NewCheck("api", "flooder")).Wrap(
-				http.HandlerFunc(func(http.ResponseWriter, *http.Request) { granted.Add(1) }))
+			app := limitBy(client, ratelimit.NewCheck(policy, "flooder")).Wrap(
+				http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+			deniedBefore := countedDenials(t, node)
 
-			var wg sync.WaitGroup
-			for range callers {
-				wg.Go(func() {
-					for range requestsEach {
-						call(app)
-					}
-				})
+			statuses := make(chan int, burst)
+			for range burst {
+				go func() { statuses <- call(app).Code }()
 			}
-			wg.Wait()
+			responses := map[int]int{}
+			for range burst {
+				responses[<-statuses]++
+			}
 
 			equal(t, "degraded decisions", degraded.Load(), 0)
-			equal(t, "grants", int(granted.Load()), c.granted)
-			equal(t, "denials in the metrics", countedDenials(t, node), callers*requestsEach-c.granted)
+			equal(t, "grants", responses[http.StatusOK], grants)
+			equal(t, "denials", responses[http.StatusTooManyRequests], burst-grants)
+			equal(t, "denials in the metrics", countedDenials(t, node)-deniedBefore, burst-grants)
 		})
 	}
 }

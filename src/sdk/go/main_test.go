@@ -22,6 +22,10 @@ import (
 // longTimeout is the timeout of whatever is expected to succeed, even on a busy machine.
 const longTimeout = time.Minute
 
+// burst is the most checks that a test sends to a node together. However slow a node is, it admits
+// this many, but it may shed more; see tests/sdk/README.md.
+const burst = 128
+
 // cluster is shared by the tests that leave its nodes running.
 var cluster *testcluster.Cluster
 

@@ -2,10 +2,13 @@ package ratelimit
 
 import (
 	"context"
+	"encoding/json"
+	"fmt"
 	"log/slog"
 	"net"
 	"net/http"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -47,6 +50,53 @@ func TestFloodFailsOpenOnlyIfTheNodeDecidesNothing(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestCrowdSharesBatchesThatANodeAccepts(t *testing.T) {
+	const calls = 3000
+	const nodesLargestBatch = 1024
+	type checks struct{ Checks []struct{ Key string } }
+	grantFor := func(call checks) string {
+		const grant = `{"allowed": true, "decisions": [{"allowed": true, "source": "owner", "remaining": %s}]}`
+		return fmt.Sprintf(grant, call.Checks[0].Key)
+	}
+
+	synctest.Test(t, func(t *testing.T) {
+		var requests atomic.Int64
+		client := stubClient(t, func(r *http.Request) string {
+			requests.Add(1)
+			sleep(r.Context(), 10*time.Millisecond)
+			var body struct {
+				checks
+				Requests []checks
+			}
+			json.NewDecoder(r.Body).Decode(&body)
+			if r.URL.Path != "/v1/batch" {
+				return grantFor(body.checks)
+			}
+			if len(body.Requests) > nodesLargestBatch {
+				t.Errorf("a batch has %d calls", len(body.Requests))
+			}
+			var results []string
+			for _, call := range body.Requests {
+				results = append(results, grantFor(call))
+			}
+			return `{"results": [` + strings.Join(results, ",") + `]}`
+		})
+
+		var wg sync.WaitGroup
+		for i := range uint64(calls) {
+			wg.Go(func() {
+				if d, err := client.Check(t.Context(), "p", fmt.Sprint(i)); err != nil || d.Remaining != i {
+					t.Errorf("call %d: got %+v, %v", i, d, err)
+				}
+			})
+		}
+		wg.Wait()
+		if got := requests.Load(); got > 100 {
+			t.Errorf("%d concurrent calls took %d requests", calls, got)
+		}
+	})
 }
 
 func TestRenewalsClosesAndChargesOvertakeAFlood(t *testing.T) {

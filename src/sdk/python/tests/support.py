@@ -24,6 +24,11 @@ LONG_DEFAULT_TIMEOUT = f"""
 from distributed_rate_limiter._core import Core
 Core.__init__.__kwdefaults__["timeout"] = {TIMEOUT}
 """  # Code to run before an example, so that it passes on an overloaded machine.
+BURST = 128
+"""The most checks that a test sends to a node together.
+
+However slow a node is, it admits this many, but it may shed more; see tests/sdk/README.md.
+"""
 
 type Connect = Callable[..., Client]
 type Cancellation = Future[Callable[[], object]]

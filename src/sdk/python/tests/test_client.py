@@ -15,6 +15,7 @@ from typing import Any
 import anyio
 import pytest
 from support import (
+    BURST,
     TIMEOUT,
     Cluster,
     Connect,
@@ -27,7 +28,7 @@ from support import (
 
 import distributed_rate_limiter as drl
 from distributed_rate_limiter import AsyncClient, Check, Client, _core
-from distributed_rate_limiter._batch import MAX_CALLS_IN_FLIGHT, Batcher
+from distributed_rate_limiter._batch import MAX_BATCH_CHECKS, MAX_CALLS_IN_FLIGHT, Batcher
 
 REFUSING = "http://127.0.0.1:1"
 GROWING_TIMEOUTS = [0.5, 2, 8, 32]
@@ -97,15 +98,16 @@ def test_concurrent_checks_share_requests_and_fail_alone(
 
     def check(index: int) -> object:
         try:
-            return client.check("user" if index % 10 else "missing", key).allowed
+            return client.check("five" if index % 8 else "missing", key).allowed
         except drl.InvalidRequestError as error:
             return error.code
 
-    with listen(relay(cluster.endpoints[0], record)) as url, ThreadPoolExecutor(200) as pool:
+    with listen(relay(cluster.endpoints[0], record)) as url, ThreadPoolExecutor(BURST) as pool:
         client = connect([url])
-        outcomes = list(pool.map(check, range(200)))
-    assert outcomes[::10] == ["unknown-policy"] * 20
-    assert (outcomes.count(True), outcomes.count(False)) == (100, 80)
+        outcomes = list(pool.map(check, range(BURST)))
+    failures = BURST // 8
+    assert outcomes[::8] == ["unknown-policy"] * failures
+    assert (outcomes.count(True), outcomes.count(False)) == (5, BURST - failures - 5)
     assert len(requests) < len(outcomes)
 
 
@@ -133,10 +135,12 @@ async def check_hot_key(client: AsyncClient, policy: str, key: str) -> drl.Decis
 
 
 def test_batches_stay_within_the_nodes_limits(cluster: Cluster, key: str) -> None:
+    calls = MAX_BATCH_CHECKS + 2 * MAX_CALLS_IN_FLIGHT
+
     async def main() -> None:
         async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
-            await asyncio.gather(*(check_hot_key(client, "load", key) for _ in range(2500)))
-            assert (await client.usage("load", key)).limits[0].used == 2500
+            await asyncio.gather(*(check_hot_key(client, "load", key) for _ in range(calls)))
+            assert (await client.usage("load", key)).limits[0].used == calls
 
     asyncio.run(main())
 

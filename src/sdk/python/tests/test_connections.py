@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import httpx2
 import pytest
 from fastapi import FastAPI
-from support import TIMEOUT, Cluster, Connect, listen, relay
+from support import BURST, TIMEOUT, Cluster, Connect, listen, relay
 
 from distributed_rate_limiter import AsyncClient, Rule, UnauthorizedError, asgi
 from distributed_rate_limiter._async_transport import AsyncTransport
@@ -31,7 +31,7 @@ def test_a_flood_under_a_concurrency_limit_shares_connections(cluster: Cluster, 
             app.get("/")(lambda: "hello")
             app.add_middleware(asgi.RateLimitMiddleware, client, [rule])
             async with httpx2.AsyncClient(transport=httpx2.ASGITransport(app)) as http:
-                responses = await asyncio.gather(*(http.get("http://app/") for _ in range(300)))
+                responses = await asyncio.gather(*(http.get("http://app/") for _ in range(BURST)))
         return Counter(response.status_code for response in responses)
 
     with listen(relay(cluster.endpoints[0], record)) as url:
@@ -55,7 +55,7 @@ def test_waiters_open_their_connections_a_few_at_a_time(
 
     async def main() -> None:
         async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
-            calls = (client.wait("load", f"{key}-{n}", max_wait=TIMEOUT) for n in range(200))
+            calls = (client.wait("load", f"{key}-{n}", max_wait=TIMEOUT) for n in range(BURST))
             await asyncio.gather(*calls)
 
     monkeypatch.setattr(AsyncTransport, "_connect", count)

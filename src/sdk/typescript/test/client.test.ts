@@ -106,7 +106,8 @@ describe("batching", () => {
   test("calls of one turn share requests, within the node's limits", async (t) => {
     const tap = await relay(t, node);
     const batching = connect(tap.url);
-    const decisions = await times(3000, () => checkHotKey(batching, "tokens", "batched"));
+    // A node accepts batches of up to 1,024.
+    const decisions = await times(1100, () => checkHotKey(batching, "tokens", "batched"));
     assert.equal(decisions.filter((decision) => decision.allowed).length, 1000);
     assert.equal(tap.requests[0], "POST /v1/batch");
     assert.ok(tap.requests.length < 100, `${tap.requests.length} requests`);

@@ -16,7 +16,7 @@ import express from "express";
 import { type Handler, Hono } from "hono";
 import { stream, streamSSE } from "hono/streaming";
 import { WebSocket, WebSocketServer } from "ws";
-import { listen, PATIENT, relay, SILENT, startCluster, until } from "./support.js";
+import { BURST, listen, PATIENT, relay, SILENT, startCluster, until } from "./support.js";
 
 const cluster = await startCluster();
 after(() => cluster.stop());
@@ -283,7 +283,7 @@ test("Express starts no handler for a caller who has left while the middleware d
   assert.equal(handler.mock.callCount(), 0);
 });
 
-test("a thousand pipelined requests share a few connections", async (t) => {
+test("a burst of pipelined requests shares a few connections", async (t) => {
   const tap = await relay(t, endpoints[0]);
   let connections = 0;
   let decided = 0;
@@ -298,8 +298,8 @@ test("a thousand pipelined requests share a few connections", async (t) => {
   const rule = { policy: "pipelined", key: () => "key", limit: ["10/hour", "2 concurrent"] };
   const handler = t.mock.fn<express.RequestHandler>((_req, res) => res.end());
   const app = express().use(expressMiddleware(limiter, rule), handler);
-  await call(t, app, Array(1000).fill("GET /"));
-  await until(() => decided === 1000);
+  await call(t, app, Array(BURST).fill("GET /"));
+  await until(() => decided === BURST);
   assert.ok(connections <= 16, `${connections} connections`);
   const handlers = handler.mock.callCount();
   assert.ok(handlers >= 2 && handlers <= 10, `${handlers} handlers`);

@@ -17,7 +17,7 @@ import express from "express";
 import fastify, { type FastifyRequest } from "fastify";
 import { Hono } from "hono";
 import { HTTPException } from "hono/http-exception";
-import { listen, PATIENT, REFUSING, SILENT, startCluster, times } from "./support.js";
+import { BURST, listen, PATIENT, REFUSING, SILENT, startCluster, times } from "./support.js";
 
 const cluster = await startCluster();
 after(() => cluster.stop());
@@ -216,14 +216,14 @@ for (const [name, application] of Object.entries(APPLICATIONS)) {
         await admin.charge(policy, key, { cost: 1000 });
         const deniedBefore = await deniedAtNode(policy);
 
-        const callers = 48;
-        const requestsEach = 5;
+        const requestsEach = 2;
+        const callers = BURST / requestsEach;
         await times(callers, async () => {
           for (let i = 0; i < requestsEach; i++) assert.equal((await get(key)).status, 429);
         });
         const results = outcomes.map(({ result, degraded }) => (degraded ? "degraded" : result));
-        assert.deepEqual(results, Array(callers * requestsEach).fill("denied"));
-        assert.equal((await deniedAtNode(policy)) - deniedBefore, callers * requestsEach);
+        assert.deepEqual(results, Array(BURST).fill("denied"));
+        assert.equal((await deniedAtNode(policy)) - deniedBefore, BURST);
       });
     }
   });

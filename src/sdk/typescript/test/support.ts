@@ -13,6 +13,11 @@ export const REPOSITORY = fileURLToPath(new URL("../../../../", import.meta.url)
 export const PACKAGE = `${REPOSITORY}src/sdk/typescript`;
 /** Long enough that a busy machine causes no retries, which could count twice. */
 export const PATIENT = { timeoutMs: 60_000 };
+/**
+ * The most checks that a test sends to a node together. However slow a node is, it admits this many,
+ * but it may shed more; see tests/sdk/README.md.
+ */
+export const BURST = 128;
 export const SILENT = { logger: { warn() {}, info() {} } };
 
 export const run = promisify(execFile);
