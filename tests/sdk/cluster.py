@@ -181,6 +181,7 @@ class Control:
         self._cleanup = cleanup
         self._proxies = []
         self._starting = asyncio.Lock()
+        self._crowded_cluster = None
         self.listener = Listener(self._respond, tls=None)
 
     async def _respond(self, request):
@@ -223,15 +224,17 @@ class Control:
                 async with self._starting:
                     return await asyncio.to_thread(lambda: self._cluster_with_token)
             case "crowded":
-                return await self._start_crowded_cluster()
+                async with self._starting:
+                    if not self._crowded_cluster:
+                        self._crowded_cluster = await self._start_crowded_cluster()
+                    return self._crowded_cluster
             case _:
                 return self._cluster
 
     async def _start_crowded_cluster(self):
         """Starts a node that allows each caller one waiter, and uses up the client token's."""
         nodes = run_cluster(1, needs_token=True, settings="[waiters]\nmax_per_caller = 1\n")
-        async with self._starting:
-            cluster = await asyncio.to_thread(self._cleanup.enter_context, nodes)
+        cluster = await asyncio.to_thread(self._cleanup.enter_context, nodes)
 
         [endpoint] = cluster["endpoints"]
         request = Message.get("/v1/check/five?key=k&cost=5&wait_ms=86400000&timeout_ms=60000")

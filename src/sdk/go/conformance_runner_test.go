@@ -25,6 +25,7 @@ import (
 type tableCase struct {
 	Name   string
 	Needs  []string
+	Setup  string
 	Steps  []json.RawMessage
 	Client *struct { // only in fault cases
 		OnUnavailable     string `json:"on_unavailable"`
@@ -33,6 +34,16 @@ type tableCase struct {
 		DenialCacheSize   *int   `json:"denial_cache_size"`
 		CallbackFails     bool   `json:"callback_fails"`
 	}
+}
+
+// needsNodeToItself reports whether c fills the node's queue of waiters, or starts a crowd of calls.
+func (c tableCase) needsNodeToItself(t *testing.T) bool {
+	startsCrowd := func(raw json.RawMessage) bool {
+		var s struct{ Steps []struct{ Start string } }
+		check(t, json.Unmarshal(raw, &s))
+		return len(s.Steps) > 0 && s.Steps[0].Start != ""
+	}
+	return c.Setup == "crowded" || slices.ContainsFunc(c.Steps, startsCrowd)
 }
 
 func TestConformance(t *testing.T) {
@@ -56,7 +67,9 @@ func TestConformance(t *testing.T) {
 				held:         map[string]func() object{},
 			}
 			if c.Client != nil {
-				t.Parallel()
+				if !c.needsNodeToItself(t) {
+					t.Parallel()
+				}
 				c.Steps = r.useProxy(c, raw)
 			}
 			check(t, r.runAll(c.Steps))

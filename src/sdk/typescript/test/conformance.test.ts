@@ -69,6 +69,7 @@ interface Step extends Check {
 interface Case {
   name: string;
   needs?: string[];
+  setup?: string;
   steps: Step[];
   client?: {
     on_unavailable?: "allow" | "deny";
@@ -90,6 +91,11 @@ type Operations = Record<string, () => unknown>;
 const MAX_CHECKS = 16;
 const table: Case[] = JSON.parse(readFileSync(`${REPOSITORY}tests/sdk/conformance.json`, "utf8"));
 const cases = table.filter(({ needs }) => !needs?.includes("reconnect"));
+
+/** Whether a case fills the node's queue of waiters, or starts a crowd of calls. */
+function needsNodeToItself({ setup, steps }: Case): boolean {
+  return setup === "crowded" || steps.some((step) => step.op === "repeat" && step.steps[0]?.start);
+}
 
 function describeOverride(entry: OverrideEntry | undefined) {
   return entry && { ...entry, expires: entry.expiresInMs !== undefined };
@@ -415,9 +421,9 @@ for (const [transport, options, cluster] of [
     }
   });
 
-  describe(`faults over ${transport}`, { concurrency: 8 }, () => {
+  const testFaults = (faultCases: Case[]) => {
     const observer = new Client({ endpoints: second.endpoints, ...PATIENT });
-    for (const faultCase of cases.filter((each) => each.client)) {
+    for (const faultCase of faultCases) {
       // `fetch` gives its caller no say in which connection it uses.
       const skip = transport === "fetch" && faultCase.steps.some(({ fault }) => fault === "stale");
       test(faultCase.name, { skip }, async () => {
@@ -427,5 +433,11 @@ for (const [transport, options, cluster] of [
         await runner.run(steps);
       });
     }
-  });
+  };
+  const { crowds = [], others = [] } = Object.groupBy(
+    cases.filter((each) => each.client),
+    (each) => (needsNodeToItself(each) ? "crowds" : "others"),
+  );
+  describe(`faults over ${transport}`, { concurrency: 8 }, () => testFaults(others));
+  describe(`crowds over ${transport}`, () => testFaults(crowds));
 }
