@@ -62,7 +62,7 @@ class Application:
 
 
 @contextlib.asynccontextmanager
-async def run_application(command, endpoints, timeout_ms):
+async def run_application(command, endpoints, timeout_ms=HANG_TIMEOUT_S * 1000):
     port = free_port()
     environment = {
         **os.environ,
@@ -119,7 +119,7 @@ async def expect_settled(application, node, chunks_read):
 async def test_hang_ups(command, cluster):
     nodes = cluster["endpoints"]
     chunks_read = [caller % 4 for caller in range(STREAMING_CALLERS)]
-    async with run_application(command, nodes, HANG_TIMEOUT_S * 1000) as application:
+    async with run_application(command, nodes) as application:
         async with asyncio.timeout(HANG_TIMEOUT_S):
             await asyncio.gather(*(stream_and_hang_up(application, n) for n in chunks_read))
         await eventually(expect_settled, application, nodes[0], chunks_read)

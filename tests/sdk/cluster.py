@@ -36,11 +36,12 @@ import tempfile
 import time
 from pathlib import Path
 
-from proxy import ExpectationError, Listener, Message, Proxy, send
+from proxy import HANG_TIMEOUT_S, ExpectationError, Listener, Message, Proxy, send
 
 HERE = Path(__file__).resolve().parent
 BIN_DIR = Path(os.environ.get("RATELIMIT_BIN_DIR", HERE.parents[1] / "target/debug"))
 POLICIES = (HERE / "limits.toml").read_text()
+# For whatever starts a program, or makes many calls.
 START_TIMEOUT_S = 300
 # The kernel does not assign these itself. Each is tried once, since its node binds it only later.
 UNTRIED_PORTS = random.sample(range(10_000, 32_000), 1000)
@@ -71,7 +72,7 @@ def write_config(https, needs_token, needs_certificate, settings):
         ratelimitctl("certs", role, role, "--dir", "certs")
     ratelimitctl("certs", "node", "web", "--dir", "web", "--ca", "certs")
     tokens = {"admin": secrets.token_hex(16)}
-    config = '[http]\nlisten = "127.0.0.1:0"\n'
+    config = f'[http]\nlisten = "127.0.0.1:0"\ntimeout = "{HANG_TIMEOUT_S}s"\n'
     if needs_token:
         tokens["client"] = secrets.token_hex(16)
     if https:
@@ -237,7 +238,7 @@ class Control:
         cluster = await asyncio.to_thread(self._cleanup.enter_context, nodes)
 
         [endpoint] = cluster["endpoints"]
-        request = Message.get("/v1/check/five?key=k&cost=5&wait_ms=86400000&timeout_ms=60000")
+        request = Message.get("/v1/check/five?key=k&cost=5&wait_ms=86400000")
         request.headers["authorization"] = f"Bearer {cluster['client_token']}"
         await send(endpoint, request)
         # The refusal of one waiter shows that the other is queued.

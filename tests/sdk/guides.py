@@ -216,7 +216,6 @@ def run(*command):
     policies = "".join(code(page, "toml") for page in PAGES)
     # The month could end during the test.
     policies = policies.replace("500_000_000/calendar-month", "500_000_000/30day")
-    os.environ["RATELIMITD_HTTP_TIMEOUT"] = "1min"
     with contextlib.ExitStack() as cleanup:
         node = Node(cleanup.enter_context(run_cluster(1, policies)))
         variables = {"NODE_URL": node.url, "OFFLINE_URL": REFUSING, "ADMIN_TOKEN": node.token}

@@ -10,6 +10,7 @@ from functools import partial
 from http.client import responses
 from urllib.parse import parse_qs, urlsplit
 
+# For whatever is expected to succeed. It is also the longest timeout that a node accepts.
 HANG_TIMEOUT_S = 60
 MAY_HAVE_COUNTED = ("response-lost", "storage-failed", "deadline-exceeded", "internal")
 STATUSES = {"deadline-exceeded": 504, "internal": 500, "key-overloaded": 409, "queue-full": 409}

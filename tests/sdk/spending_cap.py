@@ -17,8 +17,8 @@ from pathlib import Path
 
 from acceptance import eventually, expect, run_application
 from billing_provider import CONTEXT_WINDOW, FREE_PATHS, HIDDEN_TOKENS, Provider, cost_of
-from cluster import ratelimitctl, run_cluster
-from proxy import HANG_TIMEOUT_S, Message, connect, send
+from cluster import START_TIMEOUT_S, ratelimitctl, run_cluster
+from proxy import Message, connect, send
 
 CAP = 300_000
 # The concurrency limit only shows the open reservations. The policy fails open, which the gateway
@@ -425,7 +425,7 @@ class SpendingCapTests:
             answer = await send(self._provider_url, chat("control", "long", {"max_tokens": 1000}))
             cost = cost_of(json.loads(answer.body)["usage"])
             checks = [{"policy": "control", "key": "k", "cost": cost}]
-            charge = await send(self._node, post("/v1/charge?timeout_ms=60000", {"checks": checks}))
+            charge = await send(self._node, post("/v1/charge", {"checks": checks}))
             expect(charge.status == 200, f"cannot charge: {charge.body}")
 
         async with self._in_progress("control", [call() for _ in range(CROWD)]):
@@ -570,7 +570,7 @@ async def main(arguments):
     os.environ["OPENAI_API_BASE"] = f"{provider_url}/v1"  # For LiteLLM's pass-through routes.
 
     with run_cluster(3, POLICIES) as cluster:
-        async with run_application(command, cluster["endpoints"], 60_000) as gateway:
+        async with run_application(command, cluster["endpoints"]) as gateway:
             bad_urls = {
                 "unroutable": "http://224.0.0.1/v1",  # The kernel refuses TCP to a multicast group.
                 "untrusted": await start_untrusted_server(cluster),
@@ -578,7 +578,7 @@ async def main(arguments):
             tests = SpendingCapTests(
                 cluster, provider, provider_url, bad_urls, gateway.url, is_litellm
             )
-            async with asyncio.timeout(2 * HANG_TIMEOUT_S):
+            async with asyncio.timeout(START_TIMEOUT_S):
                 await tests.a_refused_connection_counts_nothing()
             await server.start_serving()
             beyond_chat = [
@@ -601,7 +601,7 @@ async def main(arguments):
                 tests.the_cap_holds_while_the_owner_is_killed,
                 tests.nothing_is_sent_during_an_outage,
             ]:
-                async with asyncio.timeout(2 * HANG_TIMEOUT_S):
+                async with asyncio.timeout(START_TIMEOUT_S):
                     await test()
                 print(f"ok: {test.__name__}", flush=True)
 

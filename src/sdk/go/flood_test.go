@@ -18,8 +18,8 @@ func TestFloodOfADeniedKeyIsDeniedAndCountedInFull(t *testing.T) {
 		[policy]
 		exhausted = { on_failure = "allow", limits = ["3/hour"] }
 		reserving = { on_failure = "allow", limits = ["3/hour", "1000 concurrent"] }
-		blocked = { on_failure = "allow", limits = ["blocked"] }`)
-	for policy, grants := range map[string]int{"exhausted": 3, "reserving": 3, "blocked": 0} {
+		banned = { on_failure = "allow", limits = ["blocked"] }`)
+	for policy, grants := range map[string]int{"exhausted": 3, "reserving": 3, "banned": 0} {
 		t.Run(policy, func(t *testing.T) {
 			var degraded atomic.Int64
 			countDegraded := ratelimit.OnOutcome(func(outcome ratelimit.Outcome) {

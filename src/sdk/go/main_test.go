@@ -19,8 +19,7 @@ import (
 	"distributed-rate-limiter/ratelimit/ratelimittest"
 )
 
-// longTimeout is the timeout of whatever is expected to succeed, even on a busy machine.
-const longTimeout = time.Minute
+const longTimeout = testcluster.Timeout
 
 // burst is the most checks that a test sends to a node together. However slow a node is, it admits
 // this many, but it may shed more; see tests/sdk/README.md.

@@ -106,7 +106,7 @@ func TestExamples(t *testing.T) {
 	check(t, os.Symlink(dev.Certs, filepath.Join(directory, "certs")))
 
 	script := commands +
-		"go test -vet=off -timeout=2m -coverprofile=coverage\n" +
+		"go test -vet=off -coverprofile=coverage\n" +
 		"go tool cover -func=coverage"
 	output := runScript(t, directory, script,
 		"RATELIMIT_ENDPOINTS="+strings.Join(dev.Endpoints, ","),

@@ -100,7 +100,7 @@ func TestHeadersEqualTheNodes(t *testing.T) {
 			items = append(items, fmt.Sprintf(`{"policy":%q,"key":%q,"cost":0}`, pair[0], pair[1]))
 		}
 		body := strings.NewReader(`{"checks":[` + strings.Join(items, ",") + `]}`)
-		node, err := http.Post(cluster.Endpoints[0]+"/v1/check?timeout_ms=30000", "application/json", body)
+		node, err := http.Post(cluster.Endpoints[0]+"/v1/check", "application/json", body)
 		check(t, err)
 		node.Body.Close()
 		result, err := client.CheckAll(t.Context(), checks...)

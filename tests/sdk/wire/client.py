@@ -16,6 +16,8 @@ from cryptography.x509 import NameOID
 
 CHECK, REPLICA_ROUTES = 0, 22
 FAILED = 4
+# No slow machine reaches this, and the node still responds before `exchange` gives up.
+DEADLINE_MS = 50_000
 SOURCES = ["Owner", "Forwarded", "Cached", "Degraded", "Unlimited", "Blocked"]
 CAUSES = ["Limit", "AdminBlock", "PolicyBlock", "BlockFor", "Pause", "Reserved"]
 # The name of each variant of `RawLimit`, and how many numbers it has.
@@ -145,7 +147,7 @@ class Connection:
         )
         self.key_secret = welcome.read(16)
 
-    async def request(self, body, deadline_ms=20_000):
+    async def request(self, body, deadline_ms=DEADLINE_MS):
         request_id = next(self.ids)
         reply = await self.exchange(varint(request_id) + varint(deadline_ms) + body)
         assert reply.varint() == request_id
@@ -205,7 +207,7 @@ class Client(contextlib.AsyncExitStack):
                 self.connections[address] = connection
             return self.connections[address]
 
-    async def poll_routes(self, deadline_ms=20_000):
+    async def poll_routes(self, deadline_ms=DEADLINE_MS):
         """Waits until the routes change or the deadline is near. Returns whether they changed."""
         endpoint, known = await self.connection(self.endpoint), self.tag
         known_tag = varint(0) if known is None else varint(1) + varint(known)

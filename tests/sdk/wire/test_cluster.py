@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from client import CHECK, Client, NodeError, string, varint, with_length
+from client import CHECK, DEADLINE_MS, Client, NodeError, string, varint, with_length
 from manual import SRC, decode_all, table, vector_by_variant
 
 BIN_DIR = Path(os.environ.get("RATELIMIT_BIN_DIR", SRC.parent / "target/debug"))
@@ -39,7 +39,7 @@ async def client(cluster):
 
 async def with_stable_routes(client, run):
     """Returns `run(attempt)` of an attempt during which no slot moved, as they do after a start."""
-    async with asyncio.timeout(120):
+    async with asyncio.timeout(300):
         for attempt in range(100):
             while await client.poll_routes(1000) or len(set(client.owners)) < 3:
                 pass
@@ -94,7 +94,7 @@ async def test_each_golden_request_gets_the_documented_response(client):
 
     async def send(name):
         # The vectors' deadline and time to live are too short for a busy machine.
-        body = requests[name].replace(varint(200) + varint(50), varint(200) + varint(9999))
+        body = requests[name].replace(varint(200) + varint(50), varint(200) + varint(DEADLINE_MS))
         reply = await connection.exchange(body.replace(varint(500), varint(60_000)))
         return decode_all("Response", reply.read())
 
@@ -120,7 +120,7 @@ async def test_a_refund_needs_the_tag_of_its_grant(client):
 
     async def send(name, fields):
         reply = await connection.exchange(
-            varint(200) + varint(9999) + varint(numbers[name]) + fields
+            varint(200) + varint(DEADLINE_MS) + varint(numbers[name]) + fields
         )
         return decode_all("Response", reply.read())
 
@@ -144,7 +144,12 @@ async def test_a_node_skips_fields_that_it_does_not_know(client):
     known_fields = varint(0) + string("api") + string("newer-client") + varint(1) + flags
     check = known_fields + new_field
     reply = await connection.exchange(
-        varint(200) + varint(9999) + varint(CHECK) + varint(2) + with_length(check) * 2 + new_field
+        varint(200)
+        + varint(DEADLINE_MS)
+        + varint(CHECK)
+        + varint(2)
+        + with_length(check) * 2
+        + new_field
     )
     assert decode_all("Response", reply.read()).count("Ok((true,") == 2
 

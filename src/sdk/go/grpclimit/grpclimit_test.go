@@ -42,7 +42,7 @@ func TestMain(m *testing.M) {
 
 // perUser limits by the metadata "user", and by address.
 func perUser(t *testing.T, policy string, endpoints []string, fallback ratelimit.Fallback) grpclimit.Interceptor {
-	timeout := time.Minute
+	timeout := testcluster.Timeout
 	if slices.Equal(endpoints, down) {
 		timeout = 10 * time.Millisecond
 	}
@@ -261,7 +261,8 @@ func usedPermits(t *testing.T, limit grpclimit.Interceptor, user string) uint64 
 }
 
 func TestOpenStreamHoldsItsPermitUntilItIsCancelled(t *testing.T) {
-	limit := perUser(t, "one-at-a-time", cluster.Endpoints, ratelimit.Fail)
+	endpoints, releases := cluster.CountReleases(t)
+	limit := perUser(t, "one-at-a-time", endpoints, ratelimit.Fail)
 	app := serve(t, limit)
 	ctx, hangUp := context.WithCancel(metadata.AppendToOutgoingContext(t.Context(), "user", "watcher"))
 	defer hangUp()
@@ -281,11 +282,13 @@ func TestOpenStreamHoldsItsPermitUntilItIsCancelled(t *testing.T) {
 	}
 
 	hangUp()
-	// This is shorter than the time to live, which would free the permit too.
-	for deadline := time.Now().Add(30 * time.Second); usedPermits(t, limit, "watcher") > 0; time.Sleep(5 * time.Millisecond) {
+	for deadline := time.Now().Add(testcluster.Timeout); releases.Load() == 0; time.Sleep(5 * time.Millisecond) {
 		if time.Now().After(deadline) {
 			t.Fatal("the permit was not released")
 		}
+	}
+	if held := usedPermits(t, limit, "watcher"); held != 0 {
+		t.Errorf("%d permits are held after the release", held)
 	}
 }
 

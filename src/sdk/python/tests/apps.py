@@ -3,11 +3,12 @@
 import os
 from typing import Any
 
+from support import TIMEOUT
+
 from distributed_rate_limiter import AsyncClient, Client, Rule
 
 ENDPOINTS = os.environ["ENDPOINTS"].split(",")
 STORAGE_URI = "drl://" + os.environ["ENDPOINTS"].replace("http://", "")
-TIMEOUT = 30
 PER_USER = Rule("five", key=lambda request: request.headers.get("x-user"))
 
 

@@ -18,6 +18,8 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from support import TIMEOUT
+
 from distributed_rate_limiter import (
     AsyncClient,
     Client,
@@ -29,10 +31,10 @@ from distributed_rate_limiter import (
 )
 
 ENDPOINTS = os.environ["ENDPOINTS"].split(",")
-OPTIONS: Any = {"timeout": 60, "on_unavailable": "allow"}
+OPTIONS: Any = {"timeout": TIMEOUT, "on_unavailable": "allow"}
 POLICIES = ("five", "yearly", "three-fail-open", "llm", "plans", "shadow-jobs", "brief-jobs")
 
-UP = Client(ENDPOINTS, timeout=60)
+UP = Client(ENDPOINTS, timeout=TIMEOUT)
 REFUSING = "http://127.0.0.1:1"
 RESERVATIONS = {
     "reserve": (UP, "yearly", None),

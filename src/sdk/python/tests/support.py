@@ -20,6 +20,9 @@ from distributed_rate_limiter import Client
 
 ROOT = Path(__file__).resolve().parents[4]
 TIMEOUT = 60.0
+"""For a call or a condition that is expected to succeed."""
+START_TIMEOUT = 300.0
+"""For whatever has to wait until a program has started."""
 LONG_DEFAULT_TIMEOUT = f"""
 from distributed_rate_limiter._core import Core
 Core.__init__.__kwdefaults__["timeout"] = {TIMEOUT}
@@ -29,6 +32,9 @@ BURST = 128
 
 However slow a node is, it admits this many, but it may shed more; see tests/sdk/README.md.
 """
+# The commands for `serve` start with these. Gunicorn must not take a slow worker for a hung one.
+UVICORN = "uvicorn --fd {fd}"
+GUNICORN = "gunicorn --bind fd://{fd} --timeout 0 --graceful-timeout 1 --no-control-socket"
 
 type Connect = Callable[..., Client]
 type Cancellation = Future[Callable[[], object]]
@@ -167,8 +173,8 @@ def read_message(connection: socket.socket) -> bytes:
     return message
 
 
-def eventually(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT
+def eventually(condition: Callable[[], object], timeout: float = TIMEOUT) -> None:
+    deadline = time.monotonic() + timeout
     while not condition():
         assert time.monotonic() < deadline, "the condition never held"
         time.sleep(0.02)

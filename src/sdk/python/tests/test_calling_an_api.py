@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support import ROOT, TIMEOUT
+from support import ROOT, START_TIMEOUT, TIMEOUT
 
 from distributed_rate_limiter import Client
 
@@ -42,7 +42,7 @@ def endpoint(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 def run(*command: str, cwd: Path = ROOT) -> str:
-    return subprocess.check_output(command, cwd=cwd, text=True, timeout=5 * TIMEOUT)
+    return subprocess.check_output(command, cwd=cwd, text=True, timeout=START_TIMEOUT)
 
 
 def test_the_commands_print_what_the_guide_shows(

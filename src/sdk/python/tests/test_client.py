@@ -257,9 +257,7 @@ def test_headers_equal_those_of_a_node(client: Client, cluster: Cluster, key: st
     body = json.dumps({"checks": [check._asdict() for check in checks(key + "-node")]})
     with closing(HTTPConnection(cluster.quic[0])) as node:
         for status in (200, 429):
-            node.request(
-                "POST", "/v1/check?timeout_ms=30000", body, {"content-type": "application/json"}
-            )
+            node.request("POST", "/v1/check", body, {"content-type": "application/json"})
             response = node.getresponse()
             response.read()
             headers = client.check_all(checks(key)).headers()
@@ -290,9 +288,7 @@ def test_the_headers_of_a_blocked_key_equal_those_of_a_node(
     ours = client.check_all(checks).headers()
     body = json.dumps({"checks": [check._asdict() for check in checks]})
     with closing(HTTPConnection(cluster.quic[0])) as node:
-        node.request(
-            "POST", "/v1/check?timeout_ms=30000", body, {"content-type": "application/json"}
-        )
+        node.request("POST", "/v1/check", body, {"content-type": "application/json"})
         theirs = node.getresponse().headers
     client.unblock("login", key)
 

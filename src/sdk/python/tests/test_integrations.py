@@ -5,12 +5,12 @@ from contextlib import ExitStack, closing
 from http.client import HTTPConnection, HTTPResponse
 
 import pytest
-from support import TIMEOUT, Cluster, serve
+from support import GUNICORN, START_TIMEOUT, UVICORN, Cluster, serve
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
-UVICORN = "uvicorn --log-level error --fd {fd} "
-GUNICORN = "gunicorn --log-level error --bind fd://{fd} --preload --workers 2 --threads 4 -t 0 "
+ASGI_SERVER = f"{UVICORN} --log-level error --factory apps:asgi_apps"
+WSGI_SERVER = f"{GUNICORN} --log-level error --preload --workers 2 --threads 4 apps:wsgi_apps()"
 NATIVE = ["fastapi", "asgi", "wsgi", "drf"]
 type Ports = dict[str, list[int]]
 
@@ -21,7 +21,7 @@ def ports(cluster: Cluster) -> Iterator[Ports]:
     with ExitStack() as stack:
         asgi, wsgi = (
             [stack.enter_context(serve(command, cluster)) for _ in range(2)]
-            for command in (UVICORN + "--factory apps:asgi_apps", GUNICORN + "apps:wsgi_apps()")
+            for command in (ASGI_SERVER, WSGI_SERVER)
         )
         yield {
             **dict.fromkeys(["fastapi", "asgi", "slowapi"], asgi),
@@ -30,7 +30,7 @@ def ports(cluster: Cluster) -> Iterator[Ports]:
 
 
 def get(port: int, path: str, user: str) -> HTTPResponse:
-    with closing(HTTPConnection("127.0.0.1", port, timeout=2 * TIMEOUT)) as connection:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=START_TIMEOUT)) as connection:
         connection.request("GET", path, headers={"x-user": user})
         response = connection.getresponse()
         response.read()
@@ -84,7 +84,7 @@ def test_the_application_sets_the_cost_and_the_response(ports: Ports, name: str,
 def test_websocket_handshakes_are_limited(ports: Ports, name: str, key: str) -> None:
     def shake_hands() -> None:
         url = f"ws://127.0.0.1:{ports[name][0]}/websocket/{name}/?{key}"
-        with connect(url, open_timeout=TIMEOUT, proxy=None) as websocket:
+        with connect(url, open_timeout=START_TIMEOUT, proxy=None) as websocket:
             assert websocket.recv() == "hello"
 
     shake_hands()
@@ -97,7 +97,7 @@ def test_websocket_handshakes_are_limited(ports: Ports, name: str, key: str) -> 
 
 @pytest.mark.parametrize("name", NATIVE)
 def test_a_request_without_a_key_is_told_to_send_one(ports: Ports, name: str) -> None:
-    with closing(HTTPConnection("127.0.0.1", ports[name][0], timeout=2 * TIMEOUT)) as connection:
+    with closing(HTTPConnection("127.0.0.1", ports[name][0], timeout=START_TIMEOUT)) as connection:
         connection.request("GET", f"/{name}/")
         response = connection.getresponse()
         assert response.status == 400

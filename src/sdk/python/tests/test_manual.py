@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from markdown_it import MarkdownIt
-from support import LONG_DEFAULT_TIMEOUT, ROOT, Cluster, eventually, start_cluster
+from support import LONG_DEFAULT_TIMEOUT, ROOT, START_TIMEOUT, Cluster, eventually, start_cluster
 
 from distributed_rate_limiter.testing import Node
 
@@ -236,7 +236,7 @@ class Reader:
         command = [*start.split(), "--port", str(port)]
         with subprocess.Popen(command, cwd=self.directory, env=self.environment) as server:
             try:
-                eventually(is_listening)
+                eventually(is_listening, START_TIMEOUT)
                 output = self.run("sh", "-ec", call.replace(":8000", f":{port}"))
             finally:
                 server.kill()

@@ -6,19 +6,16 @@ import sys
 
 import httpx2
 import pytest
-from support import ROOT, TIMEOUT, Cluster, serve, serve_on
+from support import GUNICORN, ROOT, START_TIMEOUT, UVICORN, Cluster, serve, serve_on
 
-UVICORN = "uvicorn --fd {fd} --factory recipe_apps:%s"
-GUNICORN = (
-    "gunicorn --bind fd://{fd} --threads 4 --graceful-timeout 1 --no-control-socket "
-    "recipe_apps:%s()"
-)
+ASGI_SERVER = f"{UVICORN} --factory recipe_apps:%s"
+WSGI_SERVER = f"{GUNICORN} --threads 4 recipe_apps:%s()"
 SERVERS = {
-    "fastapi": UVICORN % "with_fastapi",
-    "asgi": UVICORN % "with_asgi",
-    "flask": GUNICORN % "with_flask",
-    "django": GUNICORN % "with_django",
-    "rest_framework": GUNICORN % "with_rest_framework",
+    "fastapi": ASGI_SERVER % "with_fastapi",
+    "asgi": ASGI_SERVER % "with_asgi",
+    "flask": WSGI_SERVER % "with_flask",
+    "django": WSGI_SERVER % "with_django",
+    "rest_framework": WSGI_SERVER % "with_rest_framework",
 }
 
 
@@ -28,7 +25,9 @@ def test_a_page_on_another_origin_is_served(framework: str, cluster: Cluster) ->
     asks_for_method = {"Access-Control-Request-Method": "PUT"}
     with (
         serve(SERVERS[framework], cluster) as port,
-        httpx2.Client(headers={"X-Api-Key": "page"}, timeout=TIMEOUT, trust_env=False) as http,
+        httpx2.Client(
+            headers={"X-Api-Key": "page"}, timeout=START_TIMEOUT, trust_env=False
+        ) as http,
     ):
         url = f"http://127.0.0.1:{port}/"
         subprocess.run([sys.executable, ROOT / "tests/sdk/browser.py", url], check=True)
@@ -50,7 +49,7 @@ def test_a_limit_by_address_on_a_unix_socket_says_what_to_configure(
     listener = socket.create_server(path, family=socket.AF_UNIX)
     with (
         serve_on(listener, SERVERS[framework], cluster),
-        httpx2.Client(transport=httpx2.HTTPTransport(uds=path), timeout=TIMEOUT) as http,
+        httpx2.Client(transport=httpx2.HTTPTransport(uds=path), timeout=START_TIMEOUT) as http,
     ):
         assert http.put("http://app/").status_code == 500
     assert "listen on a TCP port" in capfd.readouterr().err

@@ -14,13 +14,23 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from support import TIMEOUT, Cluster, eventually, listen, read_message, serve
+from support import (
+    GUNICORN,
+    START_TIMEOUT,
+    TIMEOUT,
+    UVICORN,
+    Cluster,
+    eventually,
+    listen,
+    read_message,
+    serve,
+)
 
 from distributed_rate_limiter import Client
 
-UVICORN = "uvicorn --log-level critical --fd {fd} --lifespan off --factory route_apps:asgi_apps"
-GUNICORN = "gunicorn --log-level critical --bind fd://{fd} --threads 8 -t 0 route_apps:wsgi_apps()"
-GEVENT = GUNICORN.replace("--threads 8", "--preload --worker-class gevent")
+ASGI_SERVER = f"{UVICORN} --log-level critical --lifespan off --factory route_apps:asgi_apps"
+WSGI_SERVER = f"{GUNICORN} --log-level critical --threads 8 route_apps:wsgi_apps()"
+GEVENT = WSGI_SERVER.replace("--threads 8", "--preload --worker-class gevent")
 ALL_APPS = ["fastapi", "asgi", "wsgi", "django", "django-asgi", "drf", "drf-asgi"]
 
 
@@ -54,7 +64,7 @@ class Caller:
             "x-cost": str(cost),
             "x-gate": str(self.directory / gate),
         }
-        connection = HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT)
+        connection = HTTPConnection("127.0.0.1", self.port, timeout=START_TIMEOUT)
         self.cleanup.callback(connection.close)
         connection.request("GET", route, headers=headers)
         return connection
@@ -102,8 +112,8 @@ def releases(cluster: Cluster) -> Releases:
 def ports(cluster: Cluster, releases: Releases) -> Iterator[dict[str, int]]:
     with (
         listen(releases.relay) as url,
-        serve(UVICORN, replace(cluster, endpoints=[url])) as asgi,
-        serve(GUNICORN, replace(cluster, endpoints=[url])) as wsgi,
+        serve(ASGI_SERVER, replace(cluster, endpoints=[url])) as asgi,
+        serve(WSGI_SERVER, replace(cluster, endpoints=[url])) as wsgi,
     ):
         yield {
             "fastapi": asgi,

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from fastapi.testclient import TestClient
-from support import LONG_DEFAULT_TIMEOUT, ROOT, TIMEOUT, Cluster, start_cluster
+from support import LONG_DEFAULT_TIMEOUT, ROOT, START_TIMEOUT, TIMEOUT, Cluster, start_cluster
 
 from distributed_rate_limiter import Client
 from distributed_rate_limiter._core import Core
@@ -84,7 +84,9 @@ def test_the_guide_can_be_followed(tmp_path: Path) -> None:
         server = subprocess.Popen(command, cwd=ROOT, env=environment, pass_fds=[fd])
     with server:
         try:
-            output = subprocess.check_output(["sh", "-ec", script], text=True, timeout=5 * TIMEOUT)
+            output = subprocess.check_output(
+                ["sh", "-ec", script], text=True, timeout=START_TIMEOUT
+            )
         finally:
             server.send_signal(signal.SIGINT)
     assert without_dates(output) == without_dates(shown)

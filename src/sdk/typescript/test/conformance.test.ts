@@ -25,7 +25,7 @@ import {
 } from "distributed-rate-limiter";
 import { admitted, type Rule, rateLimit } from "distributed-rate-limiter/express";
 import express from "express";
-import { PATIENT, post, REPOSITORY, startCluster } from "./support.js";
+import { PATIENT, post, REPOSITORY, startCluster, TIMEOUT_MS } from "./support.js";
 
 interface Step extends Check {
   op: string;
@@ -381,7 +381,7 @@ class Runner implements AsyncDisposable {
   }
 
   async #eventually(steps: Step[]): Promise<void> {
-    const deadline = performance.now() + 60_000;
+    const deadline = performance.now() + TIMEOUT_MS;
     for (;;) {
       try {
         return await this.run(steps);

@@ -290,7 +290,7 @@ describe("an error that a handler does not catch", () => {
         .set("env", "test")
         .use((_req, _res, next) => handler().catch(next)),
     Fastify: async (handler) => {
-      const app = fastify().get("/", handler);
+      const app = fastify({ pluginTimeout: 0 }).get("/", handler);
       await app.ready();
       return app.routing;
     },

@@ -25,6 +25,7 @@ import {
   run,
   SILENT,
   startCluster,
+  TIMEOUT_MS,
   until,
 } from "./support.js";
 
@@ -187,7 +188,7 @@ test("installed as the first page says", async (t) => {
       await writeFile(join(cwd, `example-${index}.test.js`), adapt(example, url));
     }
     await cp(policies, join(cwd, "limits.toml"));
-    const jest = [require.resolve("jest/bin/jest"), "--testTimeout=60000"];
+    const jest = [require.resolve("jest/bin/jest"), `--testTimeout=${TIMEOUT_MS}`];
     assert.match((await run("node", jest, { cwd })).stderr, /Tests: +\d+ passed/);
   });
 
@@ -239,7 +240,7 @@ const FRAMEWORKS = {
     request: 'const { status } = await app.request("/", { headers });',
   },
   fastify: {
-    create: 'const app = (await import("fastify")).default();',
+    create: 'const app = (await import("fastify")).default({ pluginTimeout: 0 });',
     route: 'app.get("/", () => "");',
     request: 'const status = (await app.inject({ url: "/", headers })).statusCode;',
   },
@@ -403,7 +404,10 @@ test("neither probes nor a forgotten test node keep a process alive", async () =
     await startTestNode();
     const client = new Client({ endpoints: ["${REFUSING}"], timeoutMs: 50 });
     while ((await client.check("api", "a").catch((error) => error.code)) !== "unavailable");`;
-  await run("node", ["--input-type=module", "--eval", program], { cwd: PACKAGE, timeout: 60_000 });
+  await run("node", ["--input-type=module", "--eval", program], {
+    cwd: PACKAGE,
+    timeout: TIMEOUT_MS,
+  });
 });
 
 test("a client without any endpoints says how to give them", async () => {

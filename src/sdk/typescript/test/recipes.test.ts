@@ -51,7 +51,7 @@ test("Hono serves a page on another origin", async (t) => {
 });
 
 test("Fastify serves a page on another origin", async (t) => {
-  const app = fastify();
+  const app = fastify({ pluginTimeout: 0 });
   await addCors("Fastify", app);
   const store = createStore(limiter);
   await app.register(fastifyRateLimit, { max: 3, timeWindow: "1 hour", store });

@@ -11,8 +11,10 @@ import { promisify } from "node:util";
 
 export const REPOSITORY = fileURLToPath(new URL("../../../../", import.meta.url));
 export const PACKAGE = `${REPOSITORY}src/sdk/typescript`;
-/** Long enough that a busy machine causes no retries, which could count twice. */
-export const PATIENT = { timeoutMs: 60_000 };
+/** For whatever is expected to succeed, even on a busy machine. */
+export const TIMEOUT_MS = 60_000;
+/** A client with these options makes no retries because of a timeout, which could count twice. */
+export const PATIENT = { timeoutMs: TIMEOUT_MS };
 /**
  * The most checks that a test sends to a node together. However slow a node is, it admits this many,
  * but it may shed more; see tests/sdk/README.md.
@@ -102,7 +104,7 @@ export async function relay(t: TestContext, endpoint: string) {
 export const REFUSING = "http://127.0.0.1:2";
 
 export async function until(condition: () => boolean | Promise<boolean>): Promise<void> {
-  const deadline = performance.now() + 60_000;
+  const deadline = performance.now() + TIMEOUT_MS;
   while (!(await condition())) {
     if (performance.now() > deadline) throw new Error(`timed out waiting for ${condition}`);
     await sleep(10);

@@ -9,7 +9,18 @@ import net from "node:net";
 import { after, type TestContext, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client, type ClientOptions, UnavailableError } from "distributed-rate-limiter";
-import { listen, PACKAGE, relay, run, SILENT, startCluster, times, until } from "./support.js";
+import {
+  listen,
+  PACKAGE,
+  PATIENT,
+  relay,
+  run,
+  SILENT,
+  startCluster,
+  TIMEOUT_MS,
+  times,
+  until,
+} from "./support.js";
 
 const cluster = await startCluster();
 after(() => cluster.stop());
@@ -128,7 +139,7 @@ for (const [body, expected] of [
     await once(server.listen(Number(port), "127.0.0.3"), "listening");
     t.after(() => server.close());
     nameServer(t, { "nodes.test": ["127.0.0.3", "127.0.0.1"] });
-    const client = connect(t, [`http://nodes.test:${port}`], { timeoutMs: 60_000 });
+    const client = connect(t, [`http://nodes.test:${port}`], PATIENT);
     const call = () => client.usage("tokens", "k").catch(() => {});
     await times(pooled, call);
     for (let index = 0; index < 3; index++) await call();
@@ -189,7 +200,7 @@ for (const [title, headers, whileIdle, expected] of [
       socket.on("data", () => socket.write(`HTTP/1.1 204 \r\n${headers}\r\n`));
     });
     const { url, sockets: open } = await listen(t, server);
-    const client = connect(t, [url], { timeoutMs: 60_000 });
+    const client = connect(t, [url], PATIENT);
     await client.cancel("first");
     if (whileIdle) {
       whileIdle(sockets[0] as net.Socket);
@@ -214,7 +225,10 @@ test("probes of names that cannot be resolved let the process exit", async () =>
       await client.usage("p", "k", { signal: AbortSignal.timeout(100) }).catch(() => {});
       await sleep(900);
     }`;
-  await run("node", ["--input-type=module", "--eval", program], { cwd: PACKAGE, timeout: 60_000 });
+  await run("node", ["--input-type=module", "--eval", program], {
+    cwd: PACKAGE,
+    timeout: TIMEOUT_MS,
+  });
 });
 
 for (const [step, scheme, start] of [

@@ -33,7 +33,7 @@ func TestMain(m *testing.M) {
 		log.Fatal(err)
 	}
 	defer cluster.Stop()
-	client, err = ratelimit.New(cluster.Endpoints, ratelimit.WithTimeout(time.Minute))
+	client, err = ratelimit.New(cluster.Endpoints, ratelimit.WithTimeout(testcluster.Timeout))
 	if err != nil {
 		log.Panic(err)
 	}
@@ -124,7 +124,7 @@ func TestPermitIsHeldUntilTheHandlerStopsHoweverTheRequestEnds(t *testing.T) {
 					}
 				}
 				endpoints, releases := cluster.CountReleases(t)
-				limiter, err := ratelimit.New(endpoints, ratelimit.WithTimeout(time.Minute))
+				limiter, err := ratelimit.New(endpoints, ratelimit.WithTimeout(testcluster.Timeout))
 				if err != nil {
 					t.Fatal(err)
 				}

@@ -10,7 +10,11 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"time"
 )
+
+// Timeout is for whatever is expected to succeed, even on a busy machine.
+const Timeout = time.Minute
 
 // A Cluster is a set of running nodes.
 type Cluster struct {
