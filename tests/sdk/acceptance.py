@@ -23,6 +23,15 @@ from proxy import HANG_TIMEOUT_S, ExpectationError, Message, Proxy, connect, sen
 STREAMING_CALLERS = 120
 LOAD_CALLERS = 8
 WARNING_INTERVAL_S = 60
+# With a longer window, each grant would wait for a sync, which can outlast the short timeout.
+POLICIES = """
+[policy.three-fail-open]
+limit = "3/min"
+on_failure = "allow"
+
+[policy.streams]
+limits = ["1000000/hour", "1000 concurrent"]
+"""
 
 
 def expect(condition, message):
@@ -212,7 +221,7 @@ def main():
     command = sys.argv[1:]
     if not command:
         sys.exit(__doc__)
-    with run_cluster(1) as cluster:
+    with run_cluster(1, POLICIES) as cluster:
         for test in (test_hang_ups, test_stopped_nodes):
             asyncio.run(test(command, cluster))
             print(f"{test.__name__}: ok", flush=True)

@@ -15,7 +15,8 @@ import (
 type network struct {
 	dials, open atomic.Int64
 	dialsHang   atomic.Bool
-	cutNext     chan int // the next write fails after so many bytes
+	silent      atomic.Int64 // the connections of the first so many dials lose what is written
+	cutNext     chan int     // the next write fails after so many bytes
 }
 
 // client returns a client that fails open, so each grant is that of the fallback.
@@ -31,14 +32,14 @@ func (n *network) client(t *testing.T, timeout time.Duration) *Client {
 
 	dial := client.transport.dialer.dial
 	client.transport.dialer.dial = func(ctx context.Context, protocol, address string) (net.Conn, error) {
-		n.dials.Add(1)
+		number := n.dials.Add(1)
 		if n.dialsHang.Load() {
 			<-ctx.Done()
 			return nil, ctx.Err()
 		}
 		n.open.Add(1)
 		conn, err := dial(ctx, protocol, address)
-		return &socket{conn, n}, err
+		return &socket{conn, n, number}, err
 	}
 	return client
 }
@@ -46,9 +47,13 @@ func (n *network) client(t *testing.T, timeout time.Duration) *Client {
 type socket struct {
 	net.Conn
 	network *network
+	number  int64 // of its dial, from 1
 }
 
 func (s *socket) Write(data []byte) (int, error) {
+	if s.number <= s.network.silent.Load() {
+		return len(data), nil
+	}
 	select {
 	case written := <-s.network.cutNext:
 		s.Conn.Close()
@@ -73,6 +78,19 @@ func TestCallThatIsConnectingTakesAConnectionThatBecomesFree(t *testing.T) {
 			if got := reserveAtOnce(t, client, 10); got != 0 {
 				t.Fatalf("%d calls failed open", got)
 			}
+		}
+	})
+}
+
+func TestSilentPooledConnectionTakesTheOthersWithIt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var n network
+		client := n.client(t, time.Second)
+		reserveAtOnce(t, client, 8)
+		n.silent.Store(n.dials.Load())
+		reserveAtOnce(t, client, 1) // This one meets a silent connection.
+		if reserveAtOnce(t, client, 1) != 0 {
+			t.Error("the next call has failed open, instead of being denied on a new connection")
 		}
 	})
 }

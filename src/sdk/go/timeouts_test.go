@@ -89,11 +89,11 @@ func TestSilentLookupLeavesTimeForAnotherEndpoint(t *testing.T) {
 	useNameServer(t)
 	calls := map[string]func(*ratelimit.Client) error{
 		"check": func(client *ratelimit.Client) error {
-			_, err := client.Check(t.Context(), "tokens", newKey())
+			_, err := client.Check(t.Context(), "load", newKey())
 			return err
 		},
 		"charge": func(client *ratelimit.Client) error {
-			_, err := client.Charge(t.Context(), "tokens", newKey())
+			_, err := client.Charge(t.Context(), "load", newKey())
 			return err
 		},
 	}
@@ -119,7 +119,7 @@ func TestSilentAddressLeavesTimeForTheNext(t *testing.T) {
 	eventually(t, "a new client's first check succeeds", func() bool {
 		client := newClient(t, []string{endpoint}, impatient...)
 		defer client.Close()
-		_, err := client.Check(t.Context(), "tokens", newKey())
+		_, err := client.Check(t.Context(), "load", newKey())
 		return err == nil
 	})
 }
@@ -156,7 +156,7 @@ func TestNameLeadsPastFailedNodesThatAcceptConnections(t *testing.T) {
 			endpoint := fmt.Sprintf("%s://nodes.test:%d", c.scheme, node.Port())
 			client := newClient(t, []string{endpoint}, impatient...)
 			eventually(t, "a check reaches the healthy node", func() bool {
-				_, err := client.Check(t.Context(), "tokens", newKey())
+				_, err := client.Check(t.Context(), "load", newKey())
 				return err == nil || errors.Is(err, ratelimit.ErrProtocol) // It does not speak TLS.
 			})
 		})
@@ -205,7 +205,7 @@ func TestOnlyACloseThatReportsAnOutageLeavesTheNode(t *testing.T) {
 			}))
 
 			client := newClient(t, []string{fmt.Sprintf("http://nodes.test:%d", node.Port())})
-			call := func() { client.Usage(t.Context(), "tokens", "k") }
+			call := func() { client.Usage(t.Context(), "load", "k") }
 			for range pooled {
 				calls.Go(call)
 			}
@@ -220,33 +220,6 @@ func TestOnlyACloseThatReportsAnOutageLeavesTheNode(t *testing.T) {
 	}
 }
 
-func TestSilentPooledConnectionTakesTheOthersWithIt(t *testing.T) {
-	const pooled = 8
-	var connections atomic.Int64
-	var arrived sync.WaitGroup
-	arrived.Add(pooled)
-	service := listen(t, func(conn net.Conn) {
-		isOld := connections.Add(1) <= pooled
-		conn.Read(make([]byte, 4096))
-		if isOld {
-			arrived.Done()
-			arrived.Wait()
-		}
-		io.WriteString(conn, "HTTP/1.1 418 \r\nContent-Length: 0\r\n\r\n")
-		io.Copy(io.Discard, conn)
-	})
-	client := newClient(t, service, ratelimit.WithTimeout(4*time.Second))
-	var calls sync.WaitGroup
-	for range pooled {
-		calls.Go(func() { client.Usage(t.Context(), "p", "k") })
-	}
-	calls.Wait()
-	client.Usage(t.Context(), "p", "k") // This one meets a silent connection.
-	if _, err := client.Usage(t.Context(), "p", "k"); !errors.Is(err, ratelimit.ErrProtocol) {
-		t.Errorf("got %v instead of the response on a new connection", err)
-	}
-}
-
 // A lone survivor behind a Service keeps the connections of probes, but gets no new ones.
 func TestProbeDoesNotUseAnOldConnectionWhenCallsCannotConnect(t *testing.T) {
 	survivor := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
@@ -255,7 +228,7 @@ func TestProbeDoesNotUseAnOldConnectionWhenCallsCannotConnect(t *testing.T) {
 	eventually(t, "a probe is answered", client.ProbeFirstEndpoint)
 
 	survivor.Listener.Close()
-	if _, err := client.Check(t.Context(), "tokens", newKey()); err == nil {
+	if _, err := client.Check(t.Context(), "load", newKey()); err == nil {
 		t.Fatal("a check has connected")
 	}
 	if client.ProbeFirstEndpoint() {

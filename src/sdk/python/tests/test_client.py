@@ -374,8 +374,9 @@ def test_another_client_settles_what_a_scope_has_detached(
 def test_a_failed_renewal_is_reported(client: Client, key: str) -> None:
     def reported_code(ttl: float) -> str:
         errors: list[drl.RateLimiterError] = []
-        with client.reserve("tokens", key, ttl=ttl, id=key, on_renewal_error=errors.append):
-            with client.reserve("tokens", key, ttl=ttl, id=key):
+        job = f"{key}-{ttl}"
+        with client.reserve("load", key, ttl=ttl, id=job, on_renewal_error=errors.append):
+            with client.reserve("load", key, ttl=ttl, id=job):
                 pass
             eventually(lambda: errors)
         return errors[0].code

@@ -92,7 +92,7 @@ def test_a_silent_lookup_leaves_time_for_another_endpoint(
     connect: Connect, names: NameServer, cluster: Cluster, key: str, method: str
 ) -> None:
     urls = [f"http://{key}.test", cluster.endpoints[0]]
-    succeeds_in_time(connect, urls, lambda client: getattr(client, method)("tokens", key))
+    succeeds_in_time(connect, urls, lambda client: getattr(client, method)("load", key))
     assert not names.gave_up.is_set()
 
 
@@ -101,7 +101,7 @@ def test_a_silent_address_leaves_time_for_the_next(
 ) -> None:
     node = ("127.0.0.1", urlsplit(cluster.endpoints[0]).port or 0)
     names.addresses["nodes.test"] = [("127.0.0.1", 1), black_hole, node]
-    succeeds_in_time(connect, ["http://nodes.test"], lambda client: client.check("tokens", key))
+    succeeds_in_time(connect, ["http://nodes.test"], lambda client: client.check("load", key))
 
 
 @pytest.mark.parametrize("fault", ["frozen", "cut off"])
@@ -117,7 +117,7 @@ def test_a_name_leads_past_failed_nodes_that_accept_connections(
         urls = [first, second, cluster.endpoints[0]]
         names.addresses["nodes.test"] = [("127.0.0.1", urlsplit(url).port or 0) for url in urls]
         client = connect(["http://nodes.test"], timeout=SHORT, on_unavailable="deny")
-        eventually(lambda: client.check("tokens", key).allowed)
+        eventually(lambda: client.check("load", key).allowed)
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ def test_only_a_close_that_reports_an_outage_leaves_the_node(
 
     def call(_: int) -> None:
         with suppress(ProtocolError):
-            client.usage("tokens", "k")
+            client.usage("load", "k")
 
     with listen(serve) as first, ThreadPoolExecutor() as threads:
         urls = [first, cluster.endpoints[0]]
@@ -160,8 +160,8 @@ def test_a_frozen_address_leaves_time_for_the_next(
 
     def check_twice(client: Client) -> None:
         with suppress(UnavailableError):  # The client has yet to see the addresses.
-            client.check("tokens", key)
-        client.check("tokens", key)
+            client.check("load", key)
+        client.check("load", key)
 
     any_port = ("127.0.0.1", 0)
     with socket.create_server(any_port) as first, socket.create_server(any_port) as second:

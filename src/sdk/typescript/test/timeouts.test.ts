@@ -67,9 +67,7 @@ test("calls share a silent lookup, so that they do not fill Node's thread pool",
 for (const method of ["check", "charge"] as const) {
   test(`a silent lookup leaves a ${method} time for another endpoint`, async (t) => {
     nameServer(t);
-    await succeedsInTime(t, ["http://silent.test", node], (client) =>
-      client[method]("tokens", "k"),
-    );
+    await succeedsInTime(t, ["http://silent.test", node], (client) => client[method]("load", "k"));
   });
 }
 
@@ -95,7 +93,7 @@ sys.stdin.read()`;
   t.after(() => net.setDefaultAutoSelectFamilyAttemptTimeout(defaultMs));
 
   nameServer(t, { "nodes.test": ["127.0.0.2", "127.0.0.1"] });
-  await succeedsInTime(t, [`http://nodes.test:${port}`], (client) => client.check("tokens", "k"));
+  await succeedsInTime(t, [`http://nodes.test:${port}`], (client) => client.check("load", "k"));
 });
 
 /** Accepts connections at `address`, on the node's port. */
@@ -119,7 +117,7 @@ for (const [fault, scheme, response] of [
     const client = connect(t, [`${scheme}://nodes.test:${port}`]);
     // The healthy node does not speak TLS, which shows that it was reached.
     const isReached = (error: unknown) => !(error instanceof UnavailableError);
-    await until(() => client.check("tokens", "k").then(Boolean, isReached));
+    await until(() => client.check("load", "k").then(Boolean, isReached));
   });
 }
 
@@ -140,7 +138,7 @@ for (const [body, expected] of [
     t.after(() => server.close());
     nameServer(t, { "nodes.test": ["127.0.0.3", "127.0.0.1"] });
     const client = connect(t, [`http://nodes.test:${port}`], PATIENT);
-    const call = () => client.usage("tokens", "k").catch(() => {});
+    const call = () => client.usage("load", "k").catch(() => {});
     await times(pooled, call);
     for (let index = 0; index < 3; index++) await call();
     assert.equal(requests, expected);
@@ -152,8 +150,8 @@ test("a frozen address leaves time for the next", async (t) => {
   await failedNode(t, "127.0.0.4", "");
   nameServer(t, { "nodes.test": ["127.0.0.3", "127.0.0.4", "127.0.0.1"] });
   await succeedsInTime(t, [`http://nodes.test:${port}`], async (client) => {
-    await client.check("tokens", "k").catch(() => {}); // The client has yet to see the addresses.
-    return client.check("tokens", "k");
+    await client.check("load", "k").catch(() => {}); // The client has yet to see the addresses.
+    return client.check("load", "k");
   });
 });
 
@@ -177,12 +175,13 @@ test("a pooled connection that is silent takes the others with it", async (t) =>
   const service = await relay(t, node);
   const client = connect(t, [service.url], { timeoutMs: 1000 });
   await until(async () => {
-    await times(8, () => client.usage("tokens", "k").catch(() => {}));
-    return service.sockets.size >= 8;
+    const reports = await times(8, () => client.usage("load", "k").catch(() => {}));
+    return reports.every(Boolean) && service.sockets.size >= 8;
   });
-  for (const socket of service.sockets) socket.unpipe().resume();
-  await assert.rejects(client.check("tokens", "k"), UnavailableError);
-  await client.check("tokens", "k");
+  const pooled = [...service.sockets];
+  for (const socket of pooled) socket.unpipe().resume();
+  await assert.rejects(client.check("load", "k"), UnavailableError);
+  await until(() => pooled.every((socket) => socket.destroyed));
 });
 
 for (const [title, headers, whileIdle, expected] of [
