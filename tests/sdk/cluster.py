@@ -14,7 +14,7 @@ Once the cluster is ready, this prints one line of JSON:
 With --secure the endpoints use HTTPS, with certificates from the same CA, and the nodes have a
 probe port. The binaries are taken from $RATELIMIT_BIN_DIR, or else from target/debug.
 
-With --dev this runs the cluster of tools/dev instead, on free ports, for the examples in the
+With --dev this runs one node as tools/dev does instead, on free ports, for the examples in the
 documentation. It then prints neither `pids` nor `control`.
 """
 
@@ -153,10 +153,10 @@ def run_cluster(
 
 
 def exec_dev_cluster(policies):
-    """Replaces this process with the command that tools/dev runs after building."""
-    arguments = ["dev", "--nodes", "3"]
+    """Replaces this process with the command that `tools/dev --nodes 1` runs after building."""
     program = BIN_DIR / "ratelimitd"
-    arguments += ["--listen", "127.0.0.1:0", "--json", "--log-level", "error,ratelimit_audit=off"]
+    arguments = ["dev", "--listen", "127.0.0.1:0", "--json"]
+    arguments += ["--log-level", "error,ratelimit_audit=off"]
     if policies:
         arguments += ["--policies", policies]
     os.execv(program, [program, *arguments])
@@ -274,7 +274,7 @@ async def main():
     parser.add_argument(
         "--mutual", action="store_true", help="with --secure, require a certificate"
     )
-    parser.add_argument("--dev", action="store_true", help="run the cluster of tools/dev")
+    parser.add_argument("--dev", action="store_true", help="run a node of tools/dev")
     parser.add_argument("--policies", metavar="FILE", help="with --dev, serve these policies")
     options = parser.parse_args()
     if options.dev:

@@ -14,7 +14,7 @@ import (
 	"distributed-rate-limiter/ratelimit/internal/testcluster"
 )
 
-// The manual's first page is followed step by step, against the cluster of tools/dev.
+// The manual's first page is followed step by step, against a node of tools/dev.
 func TestFirstPage(t *testing.T) {
 	t.Parallel()
 	dev := startCluster(t, "--dev")

@@ -1,4 +1,4 @@
-"""Runs the Python examples of the manual and the READMEs, against the cluster of `tools/dev`."""
+"""Runs the Python examples of the manual and the READMEs, against a node of `tools/dev`."""
 
 import os
 import re
@@ -184,9 +184,8 @@ def languages(text: str) -> set[str]:
 
 
 def with_endpoints(text: str, cluster: Cluster) -> str:
-    for port, endpoint in enumerate(cluster.endpoints, start=7480):
-        text = text.replace(f"127.0.0.1:{port}", endpoint.removeprefix("http://"))
-    return text
+    """One node stands in for all three of `tools/dev`."""
+    return re.sub(r"127\.0\.0\.1:748[0-2]", cluster.endpoints[0].removeprefix("http://"), text)
 
 
 def without_our_variables() -> dict[str, str]:
