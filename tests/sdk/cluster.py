@@ -96,17 +96,30 @@ def start_node(name, port, options):
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
 
 
-def wait_until_ready(nodes, address):
+def wait_until_ready(nodes, ports):
     """Waits until every node has joined, and every slot is served with its replicas in sync."""
     deadline = time.monotonic() + START_TIMEOUT_S
+
+    def pause(seconds, reason):
+        if time.monotonic() > deadline or any(node.poll() is not None for node in nodes):
+            sys.exit(f"the cluster did not start: {reason}")
+        time.sleep(seconds)
+
+    # A node opens its HTTP port once it has joined. That is much cheaper to ask than the status.
+    while not all(map(is_listening, ports)):
+        pause(0.02, "a node has not opened its HTTP port")
+
+    arguments = ["status", "--endpoints", f"127.0.0.1:{ports[0]}", "--certs", "certs", "-o", "json"]
     while True:
-        arguments = ["status", "--endpoints", address, "--certs", "certs", "-o", "json"]
         status = ratelimitctl(*arguments, check=False)
         if status.stdout and is_ready(json.loads(status.stdout), len(nodes)):
             return
-        if time.monotonic() > deadline or any(node.poll() is not None for node in nodes):
-            sys.exit(f"the cluster did not start: {status.stdout}{status.stderr}")
-        time.sleep(0.2)
+        pause(0.2 * len(nodes), status.stdout + status.stderr)
+
+
+def is_listening(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def is_ready(status, node_count):
@@ -140,7 +153,7 @@ def run_cluster(
                 cleanup.callback(node.wait)
                 cleanup.callback(node.kill)
                 nodes.append(node)
-            wait_until_ready(nodes, quic[0])
+            wait_until_ready(nodes, ports)
 
         scheme = "https" if https else "http"
         yield {

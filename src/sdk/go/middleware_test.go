@@ -276,7 +276,7 @@ func (code fullLimiter) Admit(context.Context, ...ratelimit.Check) (ratelimit.Ad
 }
 
 func TestRequestWithoutAKeyIsToldToSendOne(t *testing.T) {
-	client := startNode(t, `policy.api.limit = "1/hour"`).Client(t)
+	client := newClient(t, cluster.Endpoints)
 	response := call(limitBy(client, ratelimit.NewCheck("api", "")).Wrap(http.NotFoundHandler()))
 	equal(t, "status", response.Code, http.StatusBadRequest)
 	equal(t, "the body has advice", strings.Contains(response.Body.String(), "Send the API key"), true)

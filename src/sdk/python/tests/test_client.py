@@ -225,26 +225,6 @@ def test_cancelling_a_call_spares_the_rest_of_its_batch(cluster: Cluster, key: s
     asyncio.run(main())
 
 
-def test_every_node_reports_the_keys_own_limits(connect: Connect, key: str) -> None:
-    def assert_policy_header(expected: str) -> None:
-        sources = set()
-        for endpoint in cluster.endpoints:
-            node = connect([endpoint])
-            checked = node.check_all([Check("plans", key, 0)])
-            sources.add(checked.decisions[0].source)
-            assert checked.headers()["RateLimit-Policy"] == expected
-            with node.reserve("plans", key, cost=1) as reserved:
-                assert reserved.result.headers()["RateLimit-Policy"] == expected
-        assert "forwarded" in sources
-
-    with start_cluster("--nodes", "3") as cluster:
-        client = connect(cluster.endpoints, token=cluster.admin_token)
-        client.set_override("plans", key, tier="pro")
-        assert_policy_header('"plans:10/hour";q=10;w=3600, "plans:100/day";q=100;w=86400')
-        client.set_override("plans", key, limits=["20/hour", "70/day"])
-        assert_policy_header('"plans:20/hour";q=20;w=3600, "plans:70/day";q=70;w=86400')
-
-
 def test_headers_equal_those_of_a_node(client: Client, cluster: Cluster, key: str) -> None:
     def checks(key: str) -> list[Check]:
         inline = Check("inline", key, 1, "9/1500ms")

@@ -1,3 +1,5 @@
+"""These tests share a cluster, and the last one kills a node."""
+
 import asyncio
 import os
 import signal
@@ -7,13 +9,32 @@ from functools import partial
 import pytest
 from support import TIMEOUT, Cluster, start_cluster
 
-from distributed_rate_limiter import AsyncClient, Client, Decision, UnavailableError
+from distributed_rate_limiter import AsyncClient, Check, Client, Decision, UnavailableError
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     with start_cluster("--nodes", "3") as cluster:
         yield cluster
+
+
+def test_every_node_reports_the_keys_own_limits(cluster: Cluster, key: str) -> None:
+    def assert_policy_header(expected: str) -> None:
+        sources = set()
+        for endpoint in cluster.endpoints:
+            with Client(endpoint, timeout=TIMEOUT) as node:
+                checked = node.check_all([Check("plans", key, 0)])
+                sources.add(checked.decisions[0].source)
+                assert checked.headers()["RateLimit-Policy"] == expected
+                with node.reserve("plans", key, cost=1) as reserved:
+                    assert reserved.result.headers()["RateLimit-Policy"] == expected
+        assert "forwarded" in sources
+
+    with Client(cluster.endpoints, token=cluster.admin_token, timeout=TIMEOUT) as admin:
+        admin.set_override("plans", key, tier="pro")
+        assert_policy_header('"plans:10/hour";q=10;w=3600, "plans:100/day";q=100;w=86400')
+        admin.set_override("plans", key, limits=["20/hour", "70/day"])
+        assert_policy_header('"plans:20/hour";q=20;w=3600, "plans:70/day";q=70;w=86400')
 
 
 async def through_failover[T](call: Callable[..., Awaitable[T]], policy: str, key: str) -> T:
