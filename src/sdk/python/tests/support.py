@@ -32,6 +32,13 @@ BURST = 128
 
 However slow a node is, it admits this many, but it may shed more; see tests/sdk/README.md.
 """
+PIP_SETTINGS = {
+    "PIP_CONSTRAINT": str(ROOT / "src/sdk/python/requirements-dev.txt"),
+    "PIP_COMPILE": "0",
+    "PIP_DISABLE_PIP_VERSION_CHECK": "1",
+}
+"""The environment in which a page's commands install the pinned versions, and do no more."""
+
 # The commands for `serve` start with these. Gunicorn must not take a slow worker for a hung one.
 UVICORN = "uvicorn --fd {fd}"
 GUNICORN = "gunicorn --bind fd://{fd} --timeout 0 --graceful-timeout 1 --no-control-socket"

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support import ROOT, START_TIMEOUT, TIMEOUT
+from support import PIP_SETTINGS, ROOT, START_TIMEOUT, TIMEOUT
 
 from distributed_rate_limiter import Client
 
@@ -24,6 +24,15 @@ def blocks(language: str) -> list[str]:
 
 
 START, INSTALL, SCRIPT = blocks("sh")
+
+FORKED_WORKERS = """
+import multiprocessing, types
+import workers
+from openai.resources.chat import Completions
+fork = multiprocessing.get_context("fork")
+workers.multiprocessing = types.SimpleNamespace(get_context=lambda _: fork)
+workers.main()
+"""
 
 
 @pytest.fixture
@@ -45,11 +54,17 @@ def run(*command: str, cwd: Path = ROOT) -> str:
     return subprocess.check_output(command, cwd=cwd, text=True, timeout=START_TIMEOUT)
 
 
+def run_workers(*options: str) -> str:
+    """Runs the example with workers that are forked, and so need not each import `openai`."""
+    return run(sys.executable, "-c", FORKED_WORKERS, *options, cwd=EXAMPLE)
+
+
 def test_the_commands_print_what_the_guide_shows(
     endpoint: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "src").symlink_to(ROOT / "src")
-    monkeypatch.setenv("PIP_CONSTRAINT", str(ROOT / "src/sdk/python/requirements-dev.txt"))
+    for name, value in PIP_SETTINGS.items():
+        monkeypatch.setenv(name, value)
     run("sh", "-ec", INSTALL, cwd=tmp_path)
     monkeypatch.setenv("PATH", str(tmp_path / "target/example/bin"), prepend=os.pathsep)
 
@@ -61,7 +76,7 @@ def test_the_commands_print_what_the_guide_shows(
 
 
 def test_streams_and_the_retries_of_openai_are_counted(endpoint: str) -> None:
-    output = run(sys.executable, str(EXAMPLE / "workers.py"), "--stream")
+    output = run_workers("--stream")
     assert output == "served: 24, busy: 1, over a limit: 0\n"
     with Client(endpoint, timeout=TIMEOUT) as limiter:
         _, daily = limiter.usage("provider-requests", "our-account").limits
@@ -69,10 +84,10 @@ def test_streams_and_the_retries_of_openai_are_counted(endpoint: str) -> None:
 
 
 def test_a_pause_stops_all_workers(endpoint: str) -> None:
-    output = run(sys.executable, str(EXAMPLE / "workers.py"), "--retry-after", "3600")
+    output = run_workers("--retry-after", "3600")
     assert "gave up" in output
 
-    output = run(sys.executable, str(EXAMPLE / "workers.py"))
+    output = run_workers()
     assert output.count("gave up: denied by provider-requests") == 4
     assert "served: 0, busy: 0, over a limit: 0" in output
 

@@ -11,7 +11,15 @@ from pathlib import Path
 
 import pytest
 from markdown_it import MarkdownIt
-from support import LONG_DEFAULT_TIMEOUT, ROOT, START_TIMEOUT, Cluster, eventually, start_cluster
+from support import (
+    LONG_DEFAULT_TIMEOUT,
+    PIP_SETTINGS,
+    ROOT,
+    START_TIMEOUT,
+    Cluster,
+    eventually,
+    start_cluster,
+)
 
 from distributed_rate_limiter.testing import Node
 
@@ -198,10 +206,7 @@ class Reader:
     def __init__(self, cluster: Cluster, directory: Path) -> None:
         self.cluster = cluster
         self.directory = directory
-        self.environment = without_our_variables() | {
-            "PIP_COMPILE": "0",  # Saves time.
-            "PIP_CONSTRAINT": str(SDK / "requirements-dev.txt"),
-        }
+        self.environment = without_our_variables() | PIP_SETTINGS
 
     def run(self, *command: str) -> str:
         return subprocess.check_output(command, cwd=self.directory, env=self.environment, text=True)
