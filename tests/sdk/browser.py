@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Calls an API from a page at https://app.example.com in Chromium, and checks what the page sees.
+"""Calls APIs from a page at https://app.example.com in Chromium, and checks what the page sees.
 
-The argument is the API's URL. The API must allow exactly six requests with `X-Api-Key: page`.
+The arguments are the APIs' URLs. Each API must allow exactly six requests with `X-Api-Key: page`.
 """
 
 import http.server
@@ -30,8 +30,8 @@ function call(url) {
   const saysWhen = request.getResponseHeader("Retry-After") > 0;
   return saysWhen ? `${request.status} with Retry-After` : request.status;
 }
-const api = location.hash.slice(1);
-document.body.textContent = Array.from({ length: 7 }, (_, n) => call(`${api}?n=${n}`)).join();
+const exhaust = (api) => Array.from({ length: 7 }, (_, n) => call(`${api}?n=${n}`)).join();
+document.body.textContent = location.hash.slice(1).split(",").map(exhaust).join(";");
 </script>"""
 
 
@@ -60,7 +60,7 @@ def serve_page(directory):
     return server.server_port
 
 
-def main(api):
+def main(apis):
     with tempfile.TemporaryDirectory() as directory:
         port = serve_page(directory)
     command = [
@@ -70,13 +70,14 @@ def main(api):
         "--ignore-certificate-errors",
         f"--host-resolver-rules=MAP {HOST} 127.0.0.1:{port}",
         "--dump-dom",
-        f"https://{HOST}/#{api}",
+        f"https://{HOST}/#{','.join(apis)}",
     ]
-    html = subprocess.check_output(command, text=True, timeout=120)
-    seen = re.sub("<.*?>", "", html).strip().split(",")
-    if seen != EXPECTED:
-        sys.exit(f"the page saw {seen}, but should have seen {EXPECTED}")
+    html = subprocess.check_output(command, text=True, timeout=300)
+    text = re.sub("<.*?>", "", html).strip()
+    seen = [statuses.split(",") for statuses in text.split(";")]
+    if seen != [EXPECTED] * len(apis):
+        sys.exit(f"the page saw {seen} at {apis}, but should have seen {EXPECTED} at each")
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(sys.argv[1:])

@@ -3,10 +3,11 @@
 import socket
 import subprocess
 import sys
+from contextlib import ExitStack
 
 import httpx2
 import pytest
-from support import GUNICORN, ROOT, START_TIMEOUT, UVICORN, Cluster, serve, serve_on
+from support import GUNICORN, ROOT, START_TIMEOUT, TIMEOUT, UVICORN, Cluster, serve, serve_on
 
 ASGI_SERVER = f"{UVICORN} --factory recipe_apps:%s"
 WSGI_SERVER = f"{GUNICORN} --threads 4 recipe_apps:%s()"
@@ -19,23 +20,24 @@ SERVERS = {
 }
 
 
-@pytest.mark.parametrize("framework", SERVERS)
-def test_a_page_on_another_origin_is_served(framework: str, cluster: Cluster) -> None:
+def test_a_page_on_another_origin_is_served(cluster: Cluster) -> None:
     origin = {"Origin": "https://app.example.com"}
     asks_for_method = {"Access-Control-Request-Method": "PUT"}
     with (
-        serve(SERVERS[framework], cluster) as port,
-        httpx2.Client(
-            headers={"X-Api-Key": "page"}, timeout=START_TIMEOUT, trust_env=False
-        ) as http,
+        ExitStack() as servers,
+        httpx2.Client(headers={"X-Api-Key": "page"}, timeout=TIMEOUT, trust_env=False) as http,
     ):
-        url = f"http://127.0.0.1:{port}/"
-        subprocess.run([sys.executable, ROOT / "tests/sdk/browser.py", url], check=True)
+        urls = {
+            framework: f"http://127.0.0.1:{servers.enter_context(serve(command, cluster))}/"
+            for framework, command in SERVERS.items()
+        }
+        subprocess.run([sys.executable, ROOT / "tests/sdk/browser.py", *urls.values()], check=True)
 
         # Posing as a preflight does not get the spent key to the handler.
-        for headers in (origin | asks_for_method, origin, asks_for_method, {}):
-            assert http.put(url, headers=headers).status_code == 429
-            assert "served" not in http.options(url, headers=headers).text
+        for framework, url in urls.items():
+            for headers in (origin | asks_for_method, origin, asks_for_method, {}):
+                assert http.put(url, headers=headers).status_code == 429, framework
+                assert "served" not in http.options(url, headers=headers).text, framework
 
 
 @pytest.mark.parametrize("framework", SERVERS)
