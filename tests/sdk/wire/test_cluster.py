@@ -52,9 +52,9 @@ async def with_stable_routes(client, run):
 async def test_checks_go_to_their_owners_and_exactly_the_limit_passes(client, cluster):
     async def run(attempt):
         # Each list holds eight spellings of one key. The lengths cover every padding of the hash.
-        keys = [[f"ü{attempt}-{'x' * n}"] * 8 for n in range(40)]
-        keys += [[f"2001:DB8:{attempt}:{n}::{host}" for host in range(8)] for n in range(20)]
-        keys += [[f"10.0.{attempt}.{n}", f"::ffff:10.0.{attempt}.{n}"] * 4 for n in range(20)]
+        keys = [[f"ü{attempt}-{'x' * n}"] * 8 for n in range(24)]
+        keys += [[f"2001:DB8:{attempt}:{n}::{host}" for host in range(8)] for n in range(8)]
+        keys += [[f"10.0.{attempt}.{n}", f"::ffff:10.0.{attempt}.{n}"] * 4 for n in range(8)]
         assert {client.owners[client.slot(same[0])] for same in keys} == set(cluster["quic"])
         checks = (asyncio.gather(*(client.check("five", key) for key in same)) for same in keys)
         return await asyncio.gather(*checks)

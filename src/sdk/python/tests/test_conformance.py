@@ -25,10 +25,14 @@ FAULT_CASES = [
 def case(request: pytest.FixtureRequest, client: Client) -> Iterator[Any]:
     """Resets the case's keys afterwards, because both clients run it on the same cluster."""
     yield request.param
+    keys = []
     for step in request.param["steps"]:
         if "error" not in step:
             for check in step.get("checks", [step] if "key" in step else []):
-                client.reset(check["policy"], check["key"], limit=check.get("limit"), literal=True)
+                keys.append((check["policy"], check["key"], check.get("limit")))
+    for index, (policy, key, limit) in enumerate(keys):
+        if (policy, key, limit) not in keys[:index]:
+            client.reset(policy, key, limit=limit, literal=True)
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"], indirect=True)

@@ -11,6 +11,7 @@ import pytest
 from support import TIMEOUT, Cluster, Connect, eventually, listen, relay
 
 import distributed_rate_limiter as drl
+from distributed_rate_limiter._wait_queue import MAX_POLLS
 
 
 def stays_at_the_node(request: bytes) -> bool:
@@ -75,8 +76,12 @@ def test_waiters_for_many_keys_leave_files_for_other_calls(
         assert all(call.result() for call in calls)
 
 
-def test_more_tasks_wait_than_a_node_has_room_for(cluster: Cluster, key: str) -> None:
-    task_count = 2100
+def test_more_tasks_wait_than_the_client_has_connections_and_polls_for(
+    cluster: Cluster, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connections = 20
+    monkeypatch.setattr("distributed_rate_limiter._wait_queue.MAX_CONNECTIONS", connections)
+    task_count = connections + 2 * MAX_POLLS
 
     async def main() -> None:
         token = cluster.admin_token
