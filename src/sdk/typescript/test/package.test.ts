@@ -33,6 +33,7 @@ const require = createRequire(import.meta.url);
 const directory = await mkdtemp(join(tmpdir(), "sdk-"));
 after(() => rm(directory, { recursive: true }));
 
+const TSC = `${PACKAGE}/node_modules/.bin/tsc`;
 const policies = `${REPOSITORY}config/limits.toml`;
 
 process.env.RATELIMIT_BIN_DIR ??= `${REPOSITORY}target/debug`;
@@ -210,7 +211,7 @@ test("installed as the first page says", async (t) => {
 
 // TypeDoc and openapi-typescript need the package `typescript` in version 5, which also has a `tsc`.
 test("the package is compiled with TypeScript 7", async () => {
-  const { stdout } = await run(`${PACKAGE}/node_modules/.bin/tsc`, ["--version"]);
+  const { stdout } = await run(TSC, ["--version"]);
   assert.match(stdout, /^Version 7\./);
 });
 
@@ -325,9 +326,9 @@ async function compileExamples(): Promise<string[]> {
     await writeFile(path, example);
     sources.push(path);
   }
-  const options = ["--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2024"];
-  const tsc = [require.resolve("typescript/bin/tsc"), ...options, ...sources];
-  await run("node", tsc, { cwd: PACKAGE }).catch((error) => assert.fail(error.stdout));
+  const options = ["--ignoreConfig", "--strict", "--skipLibCheck", "--types", "node"];
+  options.push("--module", "nodenext", "--target", "es2024");
+  await run(TSC, [...options, ...sources]).catch((error) => assert.fail(error.stdout));
   return sources.map((path) => path.replace(/ts$/, "js"));
 }
 
