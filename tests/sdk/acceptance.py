@@ -18,9 +18,20 @@ import time
 from cluster import START_TIMEOUT_S, free_port, run_cluster
 from proxy import HANG_TIMEOUT_S, ExpectationError, Message, Proxy, connect, send
 
-STREAMING_CALLERS = 200
+# With the reservations that are repeated in order to be cancelled, these are fewer than the 192
+# checks that a fresh node never sheds.
+STREAMING_CALLERS = 120
 LOAD_CALLERS = 8
 WARNING_INTERVAL_S = 60
+# With a longer window, each grant would wait for a sync, which can outlast the short timeout.
+POLICIES = """
+[policy.three-fail-open]
+limit = "3/min"
+on_failure = "allow"
+
+[policy.streams]
+limits = ["1000000/hour", "1000 concurrent"]
+"""
 
 
 def expect(condition, message):
@@ -60,7 +71,7 @@ class Application:
 
 
 @contextlib.asynccontextmanager
-async def run_application(command, endpoints, timeout_ms):
+async def run_application(command, endpoints, timeout_ms=HANG_TIMEOUT_S * 1000):
     port = free_port()
     environment = {
         **os.environ,
@@ -117,7 +128,7 @@ async def expect_settled(application, node, chunks_read):
 async def test_hang_ups(command, cluster):
     nodes = cluster["endpoints"]
     chunks_read = [caller % 4 for caller in range(STREAMING_CALLERS)]
-    async with run_application(command, nodes, HANG_TIMEOUT_S * 1000) as application:
+    async with run_application(command, nodes) as application:
         async with asyncio.timeout(HANG_TIMEOUT_S):
             await asyncio.gather(*(stream_and_hang_up(application, n) for n in chunks_read))
         await eventually(expect_settled, application, nodes[0], chunks_read)
@@ -210,7 +221,7 @@ def main():
     command = sys.argv[1:]
     if not command:
         sys.exit(__doc__)
-    with run_cluster(1) as cluster:
+    with run_cluster(1, POLICIES) as cluster:
         for test in (test_hang_ups, test_stopped_nodes):
             asyncio.run(test(command, cluster))
             print(f"{test.__name__}: ok", flush=True)

@@ -14,7 +14,7 @@ Once the cluster is ready, this prints one line of JSON:
 With --secure the endpoints use HTTPS, with certificates from the same CA, and the nodes have a
 probe port. The binaries are taken from $RATELIMIT_BIN_DIR, or else from target/debug.
 
-With --dev this runs the cluster of tools/dev instead, on free ports, for the examples in the
+With --dev this runs one node as tools/dev does instead, on free ports, for the examples in the
 documentation. It then prints neither `pids` nor `control`.
 """
 
@@ -36,11 +36,12 @@ import tempfile
 import time
 from pathlib import Path
 
-from proxy import ExpectationError, Listener, Message, Proxy, send
+from proxy import HANG_TIMEOUT_S, ExpectationError, Listener, Message, Proxy, send
 
 HERE = Path(__file__).resolve().parent
 BIN_DIR = Path(os.environ.get("RATELIMIT_BIN_DIR", HERE.parents[1] / "target/debug"))
 POLICIES = (HERE / "limits.toml").read_text()
+# For whatever starts a program, or makes many calls.
 START_TIMEOUT_S = 300
 # The kernel does not assign these itself. Each is tried once, since its node binds it only later.
 UNTRIED_PORTS = random.sample(range(10_000, 32_000), 1000)
@@ -71,7 +72,7 @@ def write_config(https, needs_token, needs_certificate, settings):
         ratelimitctl("certs", role, role, "--dir", "certs")
     ratelimitctl("certs", "node", "web", "--dir", "web", "--ca", "certs")
     tokens = {"admin": secrets.token_hex(16)}
-    config = '[http]\nlisten = "127.0.0.1:0"\n'
+    config = f'[http]\nlisten = "127.0.0.1:0"\ntimeout = "{HANG_TIMEOUT_S}s"\n'
     if needs_token:
         tokens["client"] = secrets.token_hex(16)
     if https:
@@ -95,17 +96,30 @@ def start_node(name, port, options):
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
 
 
-def wait_until_ready(nodes, address):
+def wait_until_ready(nodes, ports):
     """Waits until every node has joined, and every slot is served with its replicas in sync."""
     deadline = time.monotonic() + START_TIMEOUT_S
+
+    def pause(seconds, reason):
+        if time.monotonic() > deadline or any(node.poll() is not None for node in nodes):
+            sys.exit(f"the cluster did not start: {reason}")
+        time.sleep(seconds)
+
+    # A node opens its HTTP port once it has joined. That is much cheaper to ask than the status.
+    while not all(map(is_listening, ports)):
+        pause(0.02, "a node has not opened its HTTP port")
+
+    arguments = ["status", "--endpoints", f"127.0.0.1:{ports[0]}", "--certs", "certs", "-o", "json"]
     while True:
-        arguments = ["status", "--endpoints", address, "--certs", "certs", "-o", "json"]
         status = ratelimitctl(*arguments, check=False)
         if status.stdout and is_ready(json.loads(status.stdout), len(nodes)):
             return
-        if time.monotonic() > deadline or any(node.poll() is not None for node in nodes):
-            sys.exit(f"the cluster did not start: {status.stdout}{status.stderr}")
-        time.sleep(0.2)
+        pause(0.2 * len(nodes), status.stdout + status.stderr)
+
+
+def is_listening(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def is_ready(status, node_count):
@@ -139,7 +153,7 @@ def run_cluster(
                 cleanup.callback(node.wait)
                 cleanup.callback(node.kill)
                 nodes.append(node)
-            wait_until_ready(nodes, quic[0])
+            wait_until_ready(nodes, ports)
 
         scheme = "https" if https else "http"
         yield {
@@ -152,10 +166,10 @@ def run_cluster(
 
 
 def exec_dev_cluster(policies):
-    """Replaces this process with the command that tools/dev runs after building."""
-    arguments = ["dev", "--nodes", "3"]
+    """Replaces this process with the command that `tools/dev --nodes 1` runs after building."""
     program = BIN_DIR / "ratelimitd"
-    arguments += ["--listen", "127.0.0.1:0", "--json", "--log-level", "error,ratelimit_audit=off"]
+    arguments = ["dev", "--listen", "127.0.0.1:0", "--json"]
+    arguments += ["--log-level", "error,ratelimit_audit=off"]
     if policies:
         arguments += ["--policies", policies]
     os.execv(program, [program, *arguments])
@@ -181,6 +195,7 @@ class Control:
         self._cleanup = cleanup
         self._proxies = []
         self._starting = asyncio.Lock()
+        self._crowded_cluster = None
         self.listener = Listener(self._respond, tls=None)
 
     async def _respond(self, request):
@@ -223,18 +238,20 @@ class Control:
                 async with self._starting:
                     return await asyncio.to_thread(lambda: self._cluster_with_token)
             case "crowded":
-                return await self._start_crowded_cluster()
+                async with self._starting:
+                    if not self._crowded_cluster:
+                        self._crowded_cluster = await self._start_crowded_cluster()
+                    return self._crowded_cluster
             case _:
                 return self._cluster
 
     async def _start_crowded_cluster(self):
         """Starts a node that allows each caller one waiter, and uses up the client token's."""
         nodes = run_cluster(1, needs_token=True, settings="[waiters]\nmax_per_caller = 1\n")
-        async with self._starting:
-            cluster = await asyncio.to_thread(self._cleanup.enter_context, nodes)
+        cluster = await asyncio.to_thread(self._cleanup.enter_context, nodes)
 
         [endpoint] = cluster["endpoints"]
-        request = Message.get("/v1/check/five?key=k&cost=5&wait_ms=86400000&timeout_ms=60000")
+        request = Message.get("/v1/check/five?key=k&cost=5&wait_ms=86400000")
         request.headers["authorization"] = f"Bearer {cluster['client_token']}"
         await send(endpoint, request)
         # The refusal of one waiter shows that the other is queued.
@@ -270,7 +287,7 @@ async def main():
     parser.add_argument(
         "--mutual", action="store_true", help="with --secure, require a certificate"
     )
-    parser.add_argument("--dev", action="store_true", help="run the cluster of tools/dev")
+    parser.add_argument("--dev", action="store_true", help="run a node of tools/dev")
     parser.add_argument("--policies", metavar="FILE", help="with --dev, serve these policies")
     options = parser.parse_args()
     if options.dev:

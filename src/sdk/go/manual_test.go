@@ -14,7 +14,7 @@ import (
 	"distributed-rate-limiter/ratelimit/internal/testcluster"
 )
 
-// The manual's first page is followed step by step, against the cluster of tools/dev.
+// The manual's first page is followed step by step, against a node of tools/dev.
 func TestFirstPage(t *testing.T) {
 	t.Parallel()
 	dev := startCluster(t, "--dev")
@@ -106,7 +106,7 @@ func TestExamples(t *testing.T) {
 	check(t, os.Symlink(dev.Certs, filepath.Join(directory, "certs")))
 
 	script := commands +
-		"go test -vet=off -timeout=2m -coverprofile=coverage\n" +
+		"go test -vet=off -coverprofile=coverage\n" +
 		"go tool cover -func=coverage"
 	output := runScript(t, directory, script,
 		"RATELIMIT_ENDPOINTS="+strings.Join(dev.Endpoints, ","),

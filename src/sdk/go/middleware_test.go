@@ -100,7 +100,7 @@ func TestHeadersEqualTheNodes(t *testing.T) {
 			items = append(items, fmt.Sprintf(`{"policy":%q,"key":%q,"cost":0}`, pair[0], pair[1]))
 		}
 		body := strings.NewReader(`{"checks":[` + strings.Join(items, ",") + `]}`)
-		node, err := http.Post(cluster.Endpoints[0]+"/v1/check?timeout_ms=30000", "application/json", body)
+		node, err := http.Post(cluster.Endpoints[0]+"/v1/check", "application/json", body)
 		check(t, err)
 		node.Body.Close()
 		result, err := client.CheckAll(t.Context(), checks...)
@@ -276,7 +276,7 @@ func (code fullLimiter) Admit(context.Context, ...ratelimit.Check) (ratelimit.Ad
 }
 
 func TestRequestWithoutAKeyIsToldToSendOne(t *testing.T) {
-	client := startNode(t, `policy.api.limit = "1/hour"`).Client(t)
+	client := newClient(t, cluster.Endpoints)
 	response := call(limitBy(client, ratelimit.NewCheck("api", "")).Wrap(http.NotFoundHandler()))
 	equal(t, "status", response.Code, http.StatusBadRequest)
 	equal(t, "the body has advice", strings.Contains(response.Body.String(), "Send the API key"), true)

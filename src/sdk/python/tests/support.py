@@ -20,10 +20,28 @@ from distributed_rate_limiter import Client
 
 ROOT = Path(__file__).resolve().parents[4]
 TIMEOUT = 60.0
+"""For a call or a condition that is expected to succeed."""
+START_TIMEOUT = 300.0
+"""For whatever has to wait until a program has started."""
 LONG_DEFAULT_TIMEOUT = f"""
 from distributed_rate_limiter._core import Core
 Core.__init__.__kwdefaults__["timeout"] = {TIMEOUT}
 """  # Code to run before an example, so that it passes on an overloaded machine.
+BURST = 128
+"""The most checks that a test sends to a node together.
+
+However slow a node is, it admits this many, but it may shed more; see tests/sdk/README.md.
+"""
+PIP_SETTINGS = {
+    "PIP_CONSTRAINT": str(ROOT / "src/sdk/python/requirements-dev.txt"),
+    "PIP_COMPILE": "0",
+    "PIP_DISABLE_PIP_VERSION_CHECK": "1",
+}
+"""The environment in which a page's commands install the pinned versions, and do no more."""
+
+# The commands for `serve` start with these. Gunicorn must not take a slow worker for a hung one.
+UVICORN = "uvicorn --fd {fd}"
+GUNICORN = "gunicorn --bind fd://{fd} --timeout 0 --graceful-timeout 1 --no-control-socket"
 
 type Connect = Callable[..., Client]
 type Cancellation = Future[Callable[[], object]]
@@ -162,8 +180,8 @@ def read_message(connection: socket.socket) -> bytes:
     return message
 
 
-def eventually(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT
+def eventually(condition: Callable[[], object], timeout: float = TIMEOUT) -> None:
+    deadline = time.monotonic() + timeout
     while not condition():
         assert time.monotonic() < deadline, "the condition never held"
         time.sleep(0.02)

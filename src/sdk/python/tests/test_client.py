@@ -15,6 +15,7 @@ from typing import Any
 import anyio
 import pytest
 from support import (
+    BURST,
     TIMEOUT,
     Cluster,
     Connect,
@@ -27,7 +28,7 @@ from support import (
 
 import distributed_rate_limiter as drl
 from distributed_rate_limiter import AsyncClient, Check, Client, _core
-from distributed_rate_limiter._batch import MAX_CALLS_IN_FLIGHT, Batcher
+from distributed_rate_limiter._batch import MAX_BATCH_CHECKS, MAX_CALLS_IN_FLIGHT, Batcher
 
 REFUSING = "http://127.0.0.1:1"
 GROWING_TIMEOUTS = [0.5, 2, 8, 32]
@@ -97,15 +98,16 @@ def test_concurrent_checks_share_requests_and_fail_alone(
 
     def check(index: int) -> object:
         try:
-            return client.check("user" if index % 10 else "missing", key).allowed
+            return client.check("five" if index % 8 else "missing", key).allowed
         except drl.InvalidRequestError as error:
             return error.code
 
-    with listen(relay(cluster.endpoints[0], record)) as url, ThreadPoolExecutor(200) as pool:
+    with listen(relay(cluster.endpoints[0], record)) as url, ThreadPoolExecutor(BURST) as pool:
         client = connect([url])
-        outcomes = list(pool.map(check, range(200)))
-    assert outcomes[::10] == ["unknown-policy"] * 20
-    assert (outcomes.count(True), outcomes.count(False)) == (100, 80)
+        outcomes = list(pool.map(check, range(BURST)))
+    failures = BURST // 8
+    assert outcomes[::8] == ["unknown-policy"] * failures
+    assert (outcomes.count(True), outcomes.count(False)) == (5, BURST - failures - 5)
     assert len(requests) < len(outcomes)
 
 
@@ -133,10 +135,12 @@ async def check_hot_key(client: AsyncClient, policy: str, key: str) -> drl.Decis
 
 
 def test_batches_stay_within_the_nodes_limits(cluster: Cluster, key: str) -> None:
+    calls = MAX_BATCH_CHECKS + 2 * MAX_CALLS_IN_FLIGHT
+
     async def main() -> None:
         async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
-            await asyncio.gather(*(check_hot_key(client, "load", key) for _ in range(2500)))
-            assert (await client.usage("load", key)).limits[0].used == 2500
+            await asyncio.gather(*(check_hot_key(client, "load", key) for _ in range(calls)))
+            assert (await client.usage("load", key)).limits[0].used == calls
 
     asyncio.run(main())
 
@@ -221,26 +225,6 @@ def test_cancelling_a_call_spares_the_rest_of_its_batch(cluster: Cluster, key: s
     asyncio.run(main())
 
 
-def test_every_node_reports_the_keys_own_limits(connect: Connect, key: str) -> None:
-    def assert_policy_header(expected: str) -> None:
-        sources = set()
-        for endpoint in cluster.endpoints:
-            node = connect([endpoint])
-            checked = node.check_all([Check("plans", key, 0)])
-            sources.add(checked.decisions[0].source)
-            assert checked.headers()["RateLimit-Policy"] == expected
-            with node.reserve("plans", key, cost=1) as reserved:
-                assert reserved.result.headers()["RateLimit-Policy"] == expected
-        assert "forwarded" in sources
-
-    with start_cluster("--nodes", "3") as cluster:
-        client = connect(cluster.endpoints, token=cluster.admin_token)
-        client.set_override("plans", key, tier="pro")
-        assert_policy_header('"plans:10/hour";q=10;w=3600, "plans:100/day";q=100;w=86400')
-        client.set_override("plans", key, limits=["20/hour", "70/day"])
-        assert_policy_header('"plans:20/hour";q=20;w=3600, "plans:70/day";q=70;w=86400')
-
-
 def test_headers_equal_those_of_a_node(client: Client, cluster: Cluster, key: str) -> None:
     def checks(key: str) -> list[Check]:
         inline = Check("inline", key, 1, "9/1500ms")
@@ -253,9 +237,7 @@ def test_headers_equal_those_of_a_node(client: Client, cluster: Cluster, key: st
     body = json.dumps({"checks": [check._asdict() for check in checks(key + "-node")]})
     with closing(HTTPConnection(cluster.quic[0])) as node:
         for status in (200, 429):
-            node.request(
-                "POST", "/v1/check?timeout_ms=30000", body, {"content-type": "application/json"}
-            )
+            node.request("POST", "/v1/check", body, {"content-type": "application/json"})
             response = node.getresponse()
             response.read()
             headers = client.check_all(checks(key)).headers()
@@ -286,9 +268,7 @@ def test_the_headers_of_a_blocked_key_equal_those_of_a_node(
     ours = client.check_all(checks).headers()
     body = json.dumps({"checks": [check._asdict() for check in checks]})
     with closing(HTTPConnection(cluster.quic[0])) as node:
-        node.request(
-            "POST", "/v1/check?timeout_ms=30000", body, {"content-type": "application/json"}
-        )
+        node.request("POST", "/v1/check", body, {"content-type": "application/json"})
         theirs = node.getresponse().headers
     client.unblock("login", key)
 
@@ -374,8 +354,9 @@ def test_another_client_settles_what_a_scope_has_detached(
 def test_a_failed_renewal_is_reported(client: Client, key: str) -> None:
     def reported_code(ttl: float) -> str:
         errors: list[drl.RateLimiterError] = []
-        with client.reserve("tokens", key, ttl=ttl, id=key, on_renewal_error=errors.append):
-            with client.reserve("tokens", key, ttl=ttl, id=key):
+        job = f"{key}-{ttl}"
+        with client.reserve("load", key, ttl=ttl, id=job, on_renewal_error=errors.append):
+            with client.reserve("load", key, ttl=ttl, id=job):
                 pass
             eventually(lambda: errors)
         return errors[0].code

@@ -1,4 +1,4 @@
-"""Runs the Python examples of the manual and the READMEs, against the cluster of `tools/dev`."""
+"""Runs the Python examples of the manual and the READMEs, against a node of `tools/dev`."""
 
 import os
 import re
@@ -11,7 +11,15 @@ from pathlib import Path
 
 import pytest
 from markdown_it import MarkdownIt
-from support import LONG_DEFAULT_TIMEOUT, ROOT, Cluster, eventually, start_cluster
+from support import (
+    LONG_DEFAULT_TIMEOUT,
+    PIP_SETTINGS,
+    ROOT,
+    START_TIMEOUT,
+    Cluster,
+    eventually,
+    start_cluster,
+)
 
 from distributed_rate_limiter.testing import Node
 
@@ -184,9 +192,8 @@ def languages(text: str) -> set[str]:
 
 
 def with_endpoints(text: str, cluster: Cluster) -> str:
-    for port, endpoint in enumerate(cluster.endpoints, start=7480):
-        text = text.replace(f"127.0.0.1:{port}", endpoint.removeprefix("http://"))
-    return text
+    """One node stands in for all three of `tools/dev`."""
+    return re.sub(r"127\.0\.0\.1:748[0-2]", cluster.endpoints[0].removeprefix("http://"), text)
 
 
 def without_our_variables() -> dict[str, str]:
@@ -199,10 +206,7 @@ class Reader:
     def __init__(self, cluster: Cluster, directory: Path) -> None:
         self.cluster = cluster
         self.directory = directory
-        self.environment = without_our_variables() | {
-            "PIP_COMPILE": "0",  # Saves time.
-            "PIP_CONSTRAINT": str(SDK / "requirements-dev.txt"),
-        }
+        self.environment = without_our_variables() | PIP_SETTINGS
 
     def run(self, *command: str) -> str:
         return subprocess.check_output(command, cwd=self.directory, env=self.environment, text=True)
@@ -236,7 +240,7 @@ class Reader:
         command = [*start.split(), "--port", str(port)]
         with subprocess.Popen(command, cwd=self.directory, env=self.environment) as server:
             try:
-                eventually(is_listening)
+                eventually(is_listening, START_TIMEOUT)
                 output = self.run("sh", "-ec", call.replace(":8000", f":{port}"))
             finally:
                 server.kill()

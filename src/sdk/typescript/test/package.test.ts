@@ -25,6 +25,7 @@ import {
   run,
   SILENT,
   startCluster,
+  TIMEOUT_MS,
   until,
 } from "./support.js";
 
@@ -32,6 +33,7 @@ const require = createRequire(import.meta.url);
 const directory = await mkdtemp(join(tmpdir(), "sdk-"));
 after(() => rm(directory, { recursive: true }));
 
+const TSC = `${PACKAGE}/node_modules/.bin/tsc`;
 const policies = `${REPOSITORY}config/limits.toml`;
 
 process.env.RATELIMIT_BIN_DIR ??= `${REPOSITORY}target/debug`;
@@ -187,7 +189,7 @@ test("installed as the first page says", async (t) => {
       await writeFile(join(cwd, `example-${index}.test.js`), adapt(example, url));
     }
     await cp(policies, join(cwd, "limits.toml"));
-    const jest = [require.resolve("jest/bin/jest"), "--testTimeout=60000"];
+    const jest = [require.resolve("jest/bin/jest"), `--testTimeout=${TIMEOUT_MS}`];
     assert.match((await run("node", jest, { cwd })).stderr, /Tests: +\d+ passed/);
   });
 
@@ -209,7 +211,7 @@ test("installed as the first page says", async (t) => {
 
 // TypeDoc and openapi-typescript need the package `typescript` in version 5, which also has a `tsc`.
 test("the package is compiled with TypeScript 7", async () => {
-  const { stdout } = await run(`${PACKAGE}/node_modules/.bin/tsc`, ["--version"]);
+  const { stdout } = await run(TSC, ["--version"]);
   assert.match(stdout, /^Version 7\./);
 });
 
@@ -239,7 +241,7 @@ const FRAMEWORKS = {
     request: 'const { status } = await app.request("/", { headers });',
   },
   fastify: {
-    create: 'const app = (await import("fastify")).default();',
+    create: 'const app = (await import("fastify")).default({ pluginTimeout: 0 });',
     route: 'app.get("/", () => "");',
     request: 'const status = (await app.inject({ url: "/", headers })).statusCode;',
   },
@@ -324,9 +326,9 @@ async function compileExamples(): Promise<string[]> {
     await writeFile(path, example);
     sources.push(path);
   }
-  const options = ["--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2024"];
-  const tsc = [require.resolve("typescript/bin/tsc"), ...options, ...sources];
-  await run("node", tsc, { cwd: PACKAGE }).catch((error) => assert.fail(error.stdout));
+  const options = ["--ignoreConfig", "--strict", "--skipLibCheck", "--types", "node"];
+  options.push("--module", "nodenext", "--target", "es2024");
+  await run(TSC, [...options, ...sources]).catch((error) => assert.fail(error.stdout));
   return sources.map((path) => path.replace(/ts$/, "js"));
 }
 
@@ -403,7 +405,10 @@ test("neither probes nor a forgotten test node keep a process alive", async () =
     await startTestNode();
     const client = new Client({ endpoints: ["${REFUSING}"], timeoutMs: 50 });
     while ((await client.check("api", "a").catch((error) => error.code)) !== "unavailable");`;
-  await run("node", ["--input-type=module", "--eval", program], { cwd: PACKAGE, timeout: 60_000 });
+  await run("node", ["--input-type=module", "--eval", program], {
+    cwd: PACKAGE,
+    timeout: TIMEOUT_MS,
+  });
 });
 
 test("a client without any endpoints says how to give them", async () => {
