@@ -25,7 +25,7 @@ use ratelimit_engine::storage::memory::DiskAccess;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 
-use crate::hardware::cpu::{self, Cpu};
+use crate::hardware::cpu::{self, Cpu, Micros};
 use crate::hardware::disk::Disk;
 use crate::hardware::network::{MachineId, Network};
 use crate::invariants::{
@@ -134,8 +134,7 @@ pub(crate) struct Machine {
     suspended_for: Cell<Millis>,
     write_latency: Cell<Millis>,
     /// When the writes so far end. A turn cannot be interrupted, so the monotonic clock jumps to
-    /// this time, and the process then misses its turns until true time has caught up. What it
-    /// sends in the rest of the turn leaves only then, or a decision would arrive before it is made.
+    /// this time, and the process then misses its turns until true time has caught up.
     writing_until: Cell<Millis>,
 }
 
@@ -217,11 +216,22 @@ impl Machine {
     }
 
     fn block_for_write(&self) {
-        let latency = self.write_latency.get();
-        let ends_at = self.now_after_work() + latency;
+        let ends_at = self.now_after_work() + self.write_latency.get();
         self.writing_until.set(ends_at);
-        if latency > 0 {
-            self.environment.network.hold_until(self.id, ends_at);
+        self.hold_packets();
+    }
+
+    fn charge(&self, cost: Micros) {
+        self.cpu.borrow_mut().charge(cost);
+        self.hold_packets();
+    }
+
+    /// What the process sends leaves only when its work so far has ended. Otherwise a decision would
+    /// arrive before it is made, and a busy node's round trips would be as short as an idle one's.
+    fn hold_packets(&self) {
+        let work_ends_at = self.now_after_work();
+        if work_ends_at > now() {
+            self.environment.network.hold_until(self.id, work_ends_at);
         }
     }
 
@@ -273,7 +283,7 @@ impl Machine {
     fn observe_effect(&self, effect: &ConsensusEffect) {
         let node = self.disk.borrow().node().expect("the node has started");
         self.environment.consensus.borrow_mut().check(node, effect);
-        self.cpu.borrow_mut().charge(cpu::effect_cost(effect));
+        self.charge(cpu::effect_cost(effect));
 
         if let ConsensusEffect::Install { slots, .. } = effect {
             for install in slots {
@@ -399,7 +409,7 @@ impl Host for Machine {
         }
 
         if let Some(event) = event.downcast_ref::<AdmissionEvent>() {
-            return self.cpu.borrow_mut().charge(cpu::admission_cost(event));
+            return self.charge(cpu::admission_cost(event));
         }
 
         self.observe_drains(event);
@@ -430,7 +440,7 @@ impl Host for Machine {
         } else if let Some(access) = event.downcast_ref::<DiskAccess>() {
             versions::check_write(self.id, &self.disk.borrow(), self.supported_version.get());
             self.disk.borrow_mut().on_access(*access);
-            self.cpu.borrow_mut().charge(cpu::DISK_ACCESS_COST);
+            self.charge(cpu::DISK_ACCESS_COST);
             if matches!(access, DiskAccess::Write(_)) {
                 self.block_for_write();
             }
@@ -546,8 +556,7 @@ impl Process {
             tasks.run_until(rest_of_turn).await;
         };
         let packets = self.machine.environment.network.deliver(self.machine.id);
-        let cost = packets * cpu::PACKET_COST;
-        self.machine.cpu.borrow_mut().charge(cost);
+        self.machine.charge(packets * cpu::PACKET_COST);
         enter(&self.machine, || runtime.block_on(turn));
     }
 }
