@@ -19,9 +19,9 @@ const MAX_READ_CHUNKS: usize = 32;
 /// by an earlier one that waits for something slow, such as a disk.
 const MAX_FLUSH_DELAY: Duration = Duration::from_millis(5);
 
-/// The same for a [flooded](Multiplexer::is_flooded) node. All callers and all other nodes send a hot
-/// key to its one owner, so their packets take the time in which it could decide checks. The checks
-/// wait in its queue for about 100 ms anyway.
+/// The same for a [flooded](Multiplexer::is_flooded) node. All callers send a hot key to its one
+/// owner, so their packets take the time in which it could decide checks. The checks wait in its
+/// queue for about 100 ms anyway.
 const MAX_FLUSH_DELAY_IN_FLOOD: Duration = Duration::from_millis(20);
 
 /// The time after which the writer stops yielding. Eight yields take a fifth of this on an idle
