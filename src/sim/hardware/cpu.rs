@@ -21,10 +21,10 @@ pub(crate) const PACKET_COST: Micros = 60;
 pub(crate) const DISK_ACCESS_COST: Micros = 20;
 
 /// Deciding or forwarding one check of a batch, and replicating it.
-const CHECK_COST: Micros = 20;
+pub(crate) const CHECK_COST: Micros = 20;
 
 /// Refusing one check of a batch.
-const REFUSAL_COST: Micros = 2;
+pub(crate) const REFUSAL_COST: Micros = 2;
 
 /// Freezing, storing, copying or serving one slot.
 const SLOT_COST: Micros = 30;

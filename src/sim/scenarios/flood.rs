@@ -19,6 +19,7 @@ use ratelimit_core::types::Slot;
 use tokio::task::spawn_local;
 
 use super::zones;
+use crate::hardware::cpu::{CHECK_COST, REFUSAL_COST};
 use crate::hardware::network::MachineId;
 use crate::machine::Crash;
 use crate::recorder::{measurement, violation};
@@ -51,13 +52,8 @@ const LONG_FLOOD_SPAN: Millis = 15 * SECOND;
 /// Every check that starts this long after a flood is decided.
 const RECOVERY: Millis = 2 * SECOND;
 
-/// The share of the capacity that a flood must get, and what is left of that with two nodes.
+/// The share of the capacity that is decided in any of these floods, while all nodes run.
 const MIN_DECIDED_PERCENT: u64 = 50;
-const MIN_DECIDED_PERCENT_AFTER_DEATH: u64 = 30;
-
-/// The share if a hot key's owner is itself sent over twice the capacity, one check at a time, and so
-/// spends most of its core on refusals.
-const MIN_DECIDED_PERCENT_WHILE_REFUSING: u64 = 30;
 
 /// The nodes that callers reach without knowing the owners.
 const ENDPOINTS: [MachineId; 2] = [1, 3];
@@ -248,24 +244,25 @@ pub(crate) fn run(percent: u64, circumstances: &[Circumstance]) {
     if is_calm {
         results.expect_decided("at half of the capacity", |_| true);
     } else if has(Circumstance::Death) {
-        results.expect_throughput(MIN_DECIDED_PERCENT_AFTER_DEATH);
+        // Two of the three nodes are left.
+        results.expect_throughput(min_decided_percent(percent) * 2 / 3);
     } else {
-        let hot_owner = hot_key.and_then(|key| world.owner(world.slot_of(&key.to_string())));
-        // Such an owner gets the checks of two of the three clients.
-        let is_endpoint = hot_owner.is_some_and(|owner| ENDPOINTS.contains(&owner));
-        if let Some(owner) = hot_owner {
-            measurement(format!("node {owner} owns the hot key"));
-        }
-        results.expect_throughput(if is_endpoint && percent * 2 / 3 > 200 {
-            MIN_DECIDED_PERCENT_WHILE_REFUSING
-        } else {
-            MIN_DECIDED_PERCENT
-        });
+        results.expect_throughput(min_decided_percent(percent));
         results.expect_only_refusals();
         if hot_key.is_some() {
             results.expect_bystanders_served();
         }
     }
+}
+
+/// The share of the capacity that must be decided if `offered_percent` of it are offered.
+///
+/// `src/docs/concepts/floods.md` has the formula for what the refusals leave. It does not count
+/// packets, which may take a third of that. At twice the capacity, the floor is thus 58 %.
+fn min_decided_percent(offered_percent: u64) -> u64 {
+    let time_left = (100 * CHECK_COST).saturating_sub(offered_percent * REFUSAL_COST);
+    let by_formula = time_left / (CHECK_COST - REFUSAL_COST);
+    MIN_DECIDED_PERCENT.max(by_formula.min(offered_percent) * 2 / 3)
 }
 
 fn start(has_zones_and_fsync: bool) -> World {

@@ -39,6 +39,27 @@ macro_rules! seeds {
     )+};
 }
 
+/// Defines one test of the slow tier for each list of arguments, with the first twenty seeds.
+macro_rules! ranges {
+    ($($name:ident: $arguments:literal,)+) => {$(
+        #[test]
+        #[ignore = "takes long (tools/test --slow simulation)"]
+        fn $name() {
+            crate::assert_passes(concat!($arguments, " --seeds 20 --jobs 1 --keep-going"));
+        }
+    )+};
+}
+
+/// Defines both kinds of test for a scenario that has a statistical bound, such as a time or a share.
+macro_rules! bounds {
+    ($($name:ident: $arguments:literal,)+) => {$(
+        mod $name {
+            runs! { seed_0: $arguments, }
+            ranges! { twenty_seeds: $arguments, }
+        }
+    )+};
+}
+
 /// Random faults on the smallest cluster. These seeds use every workload and both replica counts.
 mod quick {
     #[test]
@@ -94,6 +115,10 @@ mod liveness {
         seed_6: 6,
         seed_7: 7,
     }
+
+    ranges! {
+        twenty_seeds: "--scenario liveness",
+    }
 }
 
 /// The operator sends `drain`, `resume`, `leave` and SIGTERM in any order.
@@ -122,6 +147,10 @@ mod returning_node {
         seed_0: 0,
         seed_1: 1,
     }
+
+    ranges! {
+        twenty_seeds: "--scenario return",
+    }
 }
 
 /// The manual's bounds on a failover among nodes that are short of CPU.
@@ -137,6 +166,11 @@ mod failover_and_shortage {
         killed_during: 0,
         send_only_during: 2,
     }
+
+    ranges! {
+        failures_after: "--scenario failure-after-shortage --slots 256",
+        failures_during: "--scenario failure-during-shortage --slots 256",
+    }
 }
 
 /// Once all nodes report that they are in sync, the next one may stop.
@@ -148,13 +182,17 @@ mod in_sync {
         seed_2: 2,
     }
 
-    runs! {
+    bounds! {
         five_nodes: "--scenario in-sync --slots 256 --nodes 5",
+    }
+
+    ranges! {
+        twenty_seeds: "--scenario in-sync --slots 256",
     }
 }
 
 mod availability {
-    runs! {
+    bounds! {
         kill: "--scenario kill",
         pause: "--scenario pause --slots 256",
         send_only: "--scenario send-only --slots 256",
@@ -181,25 +219,31 @@ mod sickness {
     macro_rules! kinds {
         ($($name:ident: $kind:literal,)+) => {$(
             mod $name {
-                fn assert_passes(degree: &str) {
-                    crate::assert_passes(&format!("--sickness {} --degree {degree} --seed 0", $kind));
+                fn assert_passes(options: &str) {
+                    crate::assert_passes(&format!("--sickness {} {options}", $kind));
                 }
 
                 #[test]
                 #[ignore = "takes long (tools/test --all)"]
                 fn severe() {
-                    assert_passes("severe");
+                    assert_passes("--degree severe --seed 0");
+                }
+
+                #[test]
+                #[ignore = "takes long (tools/test --slow simulation)"]
+                fn severe_with_twenty_seeds() {
+                    assert_passes("--degree severe --seeds 20 --jobs 1 --keep-going");
                 }
 
                 #[test]
                 #[ignore = "takes long (tools/test --slow simulation)"]
                 fn other_degrees() {
-                    assert_passes("mild");
-                    assert_passes("moderate");
-                    assert_passes("extreme");
-                    assert_passes("intermittent");
-                    assert_passes("moderate --spread all");
-                    assert_passes("moderate --spread second-death");
+                    assert_passes("--degree mild --seed 0");
+                    assert_passes("--degree moderate --seed 0");
+                    assert_passes("--degree extreme --seed 0");
+                    assert_passes("--degree intermittent --seed 0");
+                    assert_passes("--degree moderate --spread all --seed 0");
+                    assert_passes("--degree moderate --spread second-death --seed 0");
                 }
             }
         )+};
@@ -214,7 +258,7 @@ mod sickness {
         packet_loss: "packet-loss",
     }
 
-    runs! {
+    bounds! {
         hot_key: "--sickness starvation --degree moderate --spread hot-key",
         second_stop: "--sickness starvation --degree moderate --spread second-stop",
         seven_nodes: "--sickness disk-space --nodes 7 --slots 64",
@@ -231,32 +275,23 @@ mod sickness {
 
 /// More checks than the nodes can decide, and half as many.
 mod flood {
-    runs! {
+    bounds! {
         half_again: "--flood 150",
         twice: "--flood 200",
         four_times: "--flood 400",
+        capacity_for_one_key: "--flood 100 --with hot-key,long",
         half_again_for_one_key: "--flood 150 --with hot-key,long",
         twice_for_one_key: "--flood 200 --with hot-key",
+        four_times_for_one_key: "--flood 400 --with hot-key",
         a_node_dies: "--flood 200 --with death,long",
+        half: "--flood 50 --with death",
         half_across_zones: "--flood 50 --with zones-and-fsync,death",
         slow_writes: "--flood 10 --with slow-writes",
-    }
-
-    seeds! {
-        "--flood 400 --with hot-key";
-        four_times_for_a_key_of_an_endpoint: 0,
-        four_times_for_a_key_of_another_node: 1,
-    }
-
-    // About one seed in seven has so slow a failover that some checks are refused after it.
-    seeds! {
-        "--flood 50 --with death";
-        half: 2,
     }
 }
 
 mod forming {
-    runs! {
+    bounds! {
         three_nodes: "--scenario forming",
         seven_nodes: "--scenario forming --nodes 7",
         three_slow_nodes: "--scenario throttled-forming",
@@ -272,14 +307,14 @@ mod forming {
 
 /// Nodes that share no slot still notice each other's failures.
 mod control_plane {
-    runs! {
+    bounds! {
         three_replicas: "--scenario control-plane --slots 16",
         one_replica: "--scenario control-plane --slots 16 --replicas 1",
     }
 }
 
 mod scaling {
-    runs! {
+    bounds! {
         check_cost: "--scenario check-cost --slots 64",
     }
 
@@ -297,7 +332,7 @@ mod scaling {
 }
 
 mod zones {
-    runs! {
+    bounds! {
         three_nodes: "--scenario zones --slots 64",
         six_nodes: "--scenario zones --slots 64 --nodes 6",
         relay_falls_behind: "--scenario relay-falls-behind --slots 64",
@@ -325,13 +360,19 @@ mod zones {
     seeds! {
         "--scenario lossy-relay-link --slots 64";
         relay_loses_packets_of_a_node: 0,
-        relay_loses_packets_of_a_client: 4,
+        relay_loses_packets_of_a_client: 1,
         relay_loses_packets_of_an_owner: 2,
+    }
+
+    ranges! {
+        relay_failures: "--scenario relay-failure --slots 64",
+        broken_relay_links: "--scenario broken-relay-link --slots 64",
+        lossy_relay_links: "--scenario lossy-relay-link --slots 64",
     }
 }
 
 mod waiters {
-    runs! {
+    bounds! {
         in_order: "--scenario waiters --slots 16",
         with_failovers: "--scenario waiters-with-failovers --slots 16",
         evenly_spaced: "--scenario evenly-spaced-waiters --slots 16",
