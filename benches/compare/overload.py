@@ -22,7 +22,7 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import chart
@@ -60,13 +60,16 @@ TITLES = {
     "go": "Go SDK",
 }
 
-# The share of the offered checks, up to the capacity, that must be decided. Over HTTP/1 and gRPC, the
-# generator has no useful bound, so refusing its excess takes most of the nodes' time.
-FLOORS = {"http": 0.05, "nginx": 0.4, "grpc": 0.05, "resp": 0.4, "rust": 0.4, "go": 0.4}
+# What a refusal costs, in decisions, for the formula in src/docs/concepts/floods.md. The other ways
+# have a bound or much cheaper refusals, and so keep their capacity.
+REFUSAL_COSTS = {"http": 0.45, "grpc": 0.45}
 
-# A key that floods is refused first, and keeps only a part of the nodes' time. Since it has spent its
-# limit, a decision gains it nothing. In that flood, `FLOORS` therefore applies to the bystanders.
-HOT_KEY_FLOOR = 0.05
+# A floor is this share of what the manual promises. The rest allows for a shared machine's speed.
+FLOOR_SHARE = 0.5
+
+# A key that floods is refused first, and keeps this share of the checks that a node admits. Since it
+# has spent its limit, a decision gains it nothing, so that flood also has a floor for the bystanders.
+HOT_KEY_SHARE = 1 / 8
 
 # That is 2,000 requests for three nodes with a core each.
 BURST_PER_CORE = 667
@@ -273,13 +276,18 @@ def decided_per_second(report):
     return (outcomes["allowed"] + outcomes["denied"]) / report["seconds"]
 
 
-def floor_of(generator, load, capacity):
+def promised_share(way: str, factor: float) -> float:
+    """Returns the share of the capacity that is decided if `factor` times as much is offered."""
+    cost = REFUSAL_COSTS.get(way, 0)
+    return min(factor, max(0, (1 - cost * factor) / (1 - cost)))
+
+
+def floor_of(way: str, load: Load, capacity: float) -> float:
     """Returns how many checks a second must be decided."""
-    share = FLOORS[generator.name]
-    if load.keys == 1:
-        # nginx's local limit stops this key.
-        share = 0 if generator.name == "nginx" else HOT_KEY_FLOOR
-    return share * min(load.rate, capacity)
+    if load.keys > 1:
+        return FLOOR_SHARE * promised_share(way, load.rate / capacity) * capacity
+    # nginx's local limit stops this key.
+    return 0 if way == "nginx" else FLOOR_SHARE * HOT_KEY_SHARE * capacity
 
 
 def measure(generator, load, capacity):
@@ -295,10 +303,11 @@ def measure(generator, load, capacity):
     passed = seen["spent", "allowed"] + seen["spent", "degraded"]
     if load.policy == "spent":
         passed += outcomes["allowed"] + outcomes["degraded"]
+    bystanders_floor = FLOOR_SHARE * promised_share(generator.name, load.rate / capacity)
     return {
         "capacity": capacity,
-        "floor": floor_of(generator, load, capacity),
-        "bystanders_floor": FLOORS[generator.name] if load.keys == 1 else 0,
+        "floor": floor_of(generator.name, load, capacity),
+        "bystanders_floor": bystanders_floor if load.keys == 1 else 0,
         "offered": (outcomes.total() - outcomes["not-sent"]) / report["seconds"],
         "decided": decided_per_second(report),
         "latency_us": report["latency_us"],
@@ -352,23 +361,21 @@ def sweep(generator, args, faults):
     print(f"\n{TITLES[generator.name]}: the capacity is {capacity:,.0f} checks a second")
     print(ROW.format(*HEADINGS))
 
-    def offer(name, load, capacity):
+    def flood(name, load, capacity):
         slots = nodes.slots_by_node()
         row = measure(generator, load, capacity)
         print_row(name, row)
         faults.update(faults_of(row))
         faults["floods moved slots"] += nodes.slots_by_node() != slots
         nodes.settle()
-        return row
 
-    def flood(name, load, capacity):
-        row = offer(name, load, capacity)
         # A shared machine can lose half of its speed within seconds, and then the capacity is stale.
+        if row["floor"]:
+            afterwards = find_capacity(generator, load.policy, load.keys, args.seconds)
+            row["floor"] = floor_of(generator.name, load, min(capacity, afterwards))
         if row["decided"] < row["floor"]:
-            current = find_capacity(generator, load.policy, load.keys, args.seconds)
-            print(f"That is below the floor. Again, with the capacity of {current:,.0f} that there is now:")
-            row = offer(name, replace(load, rate=round(load.rate * current / capacity)), current)
-        faults["floods got too few decisions"] += row["decided"] < row["floor"]
+            print(f"That is below the floor of {row['floor']:,.0f}.")
+            faults["floods got too few decisions"] += 1
         return row
 
     if generator.name == "nginx":
