@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::eventually_async;
 use crate::support::http::{Connection, Reply, get};
-use crate::support::{Cluster, HANG_TIMEOUT, Machine};
+use crate::support::{Cluster, HANG_TIMEOUT, Machine, connect};
 
 const POLICIES: &str = "\
 [policy.closed]
@@ -16,6 +16,8 @@ limit = \"5/hour\"
 limit = \"1000000/hour\"
 durability = \"fsync\"
 on_failure = \"allow\"
+[policy.unsynced]
+limit = \"1000000/min\"
 ";
 
 async fn check(node: SocketAddr, policy: &str, key: &str, timeout_ms: u32) -> Reply {
@@ -83,16 +85,25 @@ async fn the_keys_of_an_only_replica_whose_syncs_or_writes_hang_fail_open() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long (tools/test --all)"]
-async fn checks_fail_open_while_the_only_other_replica_completes_no_sync() {
+async fn only_synced_checks_fail_open_while_one_of_the_last_two_replicas_completes_no_sync() {
     let mut cluster = Cluster::start_replicated(3, 3, POLICIES).await;
     cluster.wait_in_sync().await;
     let machine = move_to_a_machine(&mut cluster, 1).await;
     cluster.wait_in_sync().await;
     cluster.kill(2);
     cluster.wait_balanced().await;
+    let own = cluster.keys_of(1, 4).await;
+    let client = connect(cluster.client()).await;
     machine.hang_syncs();
     let keys: Vec<String> = (0..30).map(|n| format!("key-{n}")).collect();
     wait_until_failing_open(cluster.http(0), &keys).await;
+    wait_until_failing_open(cluster.http(1), &own).await;
+
+    // The other node cannot take over on its own, so this one must go on with what needs no sync.
+    for key in &own {
+        let decision = client.check("unsynced", key).await.unwrap();
+        assert!(decision.allowed && !decision.is_degraded(), "{decision:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,4 +1,4 @@
-//! The timeouts that the fixtures give to nodes and clients, so that no test races a slow machine.
+//! The timeouts and thresholds of the fixtures, chosen so that no test races a slow machine.
 //!
 //! A test that waits for a timeout to expire sets a short one itself.
 
