@@ -1,4 +1,4 @@
-//! The state that all consensus roles share. Codes such as R3 name the rules in [`super`].
+//! The state that all consensus roles share.
 
 use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotConfig};
 
@@ -154,7 +154,7 @@ impl RoleContext {
         self.observe_ballot(ballot)
     }
 
-    /// Promises `ballot` if it is the highest so far (R3). Returns the write that must be synced
+    /// Promises `ballot` if it is the highest so far. Returns the write that must be synced
     /// before anything relies on the promise.
     pub(super) fn promise(&mut self, slot: Slot, ballot: Epoch) -> Option<TaskId> {
         self.slots
@@ -162,7 +162,8 @@ impl RoleContext {
             .then(|| self.outbox.persist(slot))
     }
 
-    /// Accepts `proposed` if R4 allows it, which also learns `base`. The caller persists the state.
+    /// Accepts `proposed`, unless a higher ballot is promised or a newer configuration is chosen.
+    /// This also learns `base`. The caller persists the state.
     pub(super) fn accept(
         &mut self,
         slot: Slot,
