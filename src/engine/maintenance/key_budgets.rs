@@ -267,12 +267,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn max_keys_counts_evicted_keys_and_survives_a_restart() {
+    async fn max_keys_counts_evicted_keys_and_survives_an_edit_and_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let engine = open(&dir);
         for key in 0..50 {
             assert_eq!(check(&engine, "bounded", key).await, Ok(()));
         }
+        let edited = POLICIES.replace("9/hour", "8/hour");
+        let edited = PolicyFile::parse("limits.toml", &edited).unwrap().value;
+        engine.activate_policies(&edited).unwrap();
         assert_eq!(
             check(&engine, "bounded", 50).await,
             Err(KeyRefusal::MaxKeys)
