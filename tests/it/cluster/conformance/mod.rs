@@ -41,7 +41,11 @@ async fn run_case(cluster: &Cluster, client: &Client, case: &Value) -> Result<()
 async fn assert_pass(cluster: &Cluster, client: &Client, cases: Vec<&Value>, concurrency: usize) {
     assert!(!cases.is_empty());
     let results = stream::iter(cases).map(async |case| {
-        let failure = run_case(cluster, client, case).await.err()?;
+        // If the test hangs, its output shows which cases have not ended.
+        println!("begins: {}", case["name"]);
+        let result = run_case(cluster, client, case).await;
+        println!("ends: {}: {result:?}", case["name"]);
+        let failure = result.err()?;
         Some(format!("{}: {failure}", case["name"]))
     });
     let results: Vec<_> = results.buffer_unordered(concurrency).collect().await;
@@ -50,7 +54,7 @@ async fn assert_pass(cluster: &Cluster, client: &Client, cases: Vec<&Value>, con
 }
 
 #[tokio::test]
-#[ignore = "takes long (tools/test --all)"]
+#[ignore = "needs a quiet machine (tools/test --all)"]
 async fn the_client_passes_the_conformance_table() {
     let table: Value = serde_json::from_str(CASES).unwrap();
     let mut ordinary = Vec::new();
