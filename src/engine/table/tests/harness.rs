@@ -18,7 +18,7 @@ use crate::table::persistence::{apply, checkpoint, load};
 use crate::table::{
     CheckOutcome, CheckpointCursor, FuzzySnapshot, KeyQuery, KeyUnavailable, KeyUpdate,
     LayerChange, LockedKey, NoVerdict, PreparedSlot, ReloadOutcome, ReservationRequest, RowStore,
-    StampedVerdict, Table, TableCapacity, Tenure, UpdateError, key,
+    StampedVerdict, Table, TableCapacity, Tenure, UpdateError, WaiterQuery, key,
 };
 
 pub(super) const OWNER: NodeId = NodeId(1);
@@ -419,6 +419,21 @@ impl TestNode {
         self.with_retries(key, cost, |table, now, query| {
             table
                 .with_key(now, query, |key| key::reserve(key, request))
+                .map(|(decided, _)| decided)
+        })
+    }
+
+    /// The attempt of a waiter that is first in its queue, and has an hour left.
+    pub(super) fn take_turn(&mut self, key: u8, cost: u64) -> CheckOutcome {
+        let waiter = WaiterQuery {
+            reservation: None,
+            cost_ahead: None,
+            left_ms: 3_600_000,
+            has_tentative_grant: false,
+        };
+        self.with_retries(key, cost, |table, now, query| {
+            table
+                .with_key(now, query, |key| key::take_turn(key, &waiter))
                 .map(|(decided, _)| decided)
         })
     }

@@ -97,6 +97,19 @@ fn refunding_a_grant_from_before_a_reset_does_nothing() {
 }
 
 #[test]
+fn the_grant_of_a_waiter_that_a_reset_wakes_can_be_rolled_back() {
+    let mut node = node_with("5/hour");
+    assert!(check_at(&mut node, 5, 5));
+    node.now = ms(6);
+    assert_eq!(node.update(0, KeyUpdate::Reset), Ok(5));
+    while let Err(NoVerdict::NotYet { retry_ms }) = node.take_turn(0, 1) {
+        node.now = node.now.plus_ms(retry_ms);
+    }
+    assert!(node.now <= ms(7));
+    assert_eq!(node.refund(0, GrantedPermits::new(node.now, 1)), Ok(1));
+}
+
+#[test]
 fn refunding_a_grant_from_before_a_reset_does_nothing_after_the_window_grows() {
     let mut node = node_with("100/min");
     assert!(check_at(&mut node, 0, 50));
