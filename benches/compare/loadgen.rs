@@ -13,7 +13,8 @@ use std::str::FromStr;
 use std::time::{Duration, Instant};
 use std::{env, str, thread};
 
-/// Stands for the key's number in a request, and has the same length.
+/// Stands for the key's number in a request, and has the same length. If a check has several keys,
+/// they all get the same number.
 const KEY_PLACEHOLDER: &str = "######";
 
 /// How long to wait for outstanding responses after the run.
@@ -117,7 +118,7 @@ impl Options {
 /// Writes requests for random keys.
 struct Requests<'a> {
     options: &'a Options,
-    key_offset: usize,
+    key_offsets: Vec<usize>,
     random: u64,
 }
 
@@ -169,11 +170,16 @@ impl Requests<'_> {
             let keys = self.options.keys as f64;
             key = keys.powf(key as f64 / keys) as u64;
         }
-        let start = output.len() + self.key_offset;
-        output.extend_from_slice(self.options.request.as_bytes());
-        for digit in output[start..][..KEY_PLACEHOLDER.len()].iter_mut().rev() {
+        let mut digits = [0_u8; KEY_PLACEHOLDER.len()];
+        for digit in digits.iter_mut().rev() {
             *digit = b'0' + (key % 10) as u8;
             key /= 10;
+        }
+
+        let start = output.len();
+        output.extend_from_slice(self.options.request.as_bytes());
+        for &offset in &self.key_offsets {
+            output[start + offset..][..digits.len()].copy_from_slice(&digits);
         }
     }
 }
@@ -404,13 +410,12 @@ impl Connection {
 }
 
 fn generate(mut connections: Vec<Connection>, options: &Options, seed: u64) -> io::Result<Stats> {
-    let key_offset = options
-        .request
-        .find(KEY_PLACEHOLDER)
-        .expect("the request has no key");
+    let placeholders = options.request.match_indices(KEY_PLACEHOLDER);
+    let key_offsets: Vec<usize> = placeholders.map(|(offset, _)| offset).collect();
+    assert!(!key_offsets.is_empty(), "the request has no key");
     let mut requests = Requests {
         options,
-        key_offset,
+        key_offsets,
         random: seed,
     };
     let poll_fd = |c: &Connection| PollFd {
