@@ -16,7 +16,7 @@ import tempfile
 import time
 import urllib.request
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benches/results"
@@ -42,6 +42,11 @@ def run(*command, timeout=None, **options):
         reason = " ".join((done.stderr or done.stdout).partition("\nUsage:")[0].split())[-300:]
         raise BenchError(f"{Path(command[0]).name} exited with {done.returncode}: {reason}")
     return done.stdout
+
+
+def require_all_granted(report: dict[str, Any]) -> None:
+    if report["allowed"] != report["checks"] or report.get("errors"):
+        raise BenchError(f"not every check was granted: {report}")
 
 
 def release_binaries(directory=None):

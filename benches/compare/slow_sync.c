@@ -1,4 +1,4 @@
-/* Preloaded into the nodes by syncs.py. Every sync takes 2 ms, whatever the disk is. */
+/* Preloaded into the servers by syncs.py. Every sync takes 2 ms, whatever the disk is. */
 #include <unistd.h>
 
 int fsync(int fd) {

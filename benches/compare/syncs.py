@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import harness
-from harness import BenchError, Cluster
+from harness import BenchError, Cluster, Server, require_all_granted
 
 # Under the default durability, only the second is synced.
 LIMITS = ["1000000/min", "1000000/day"]
@@ -15,29 +15,28 @@ IN_FLIGHT = [1, 48, 1000]
 ROUNDS = 3
 
 
-class SlowDisks(Cluster):
-    """Nodes whose syncs take 2 ms."""
-
-    workers = 1
-    level = None
-
-    def spawn_node(self, index: int, *options: str) -> None:
-        if index == 0:
-            source = Path(__file__).with_name("slow_sync.c")
-            harness.run("gcc", "-shared", "-fPIC", "-o", self.directory / "slow_sync.so", source)
-        super().spawn_node(index, *options)
+class SlowSyncs(Server):
+    """A server whose syncs take 2 ms."""
 
     def spawn(self, *command: object) -> None:
-        preload = {"LD_PRELOAD": str(self.directory / "slow_sync.so")}
-        super().spawn(*command, env=os.environ | preload)
+        library = self.directory / "slow_sync.so"
+        if not library.exists():
+            source = Path(__file__).with_name("slow_sync.c")
+            harness.run("gcc", "-shared", "-fPIC", "-o", library, source)
+        super().spawn(*command, env=os.environ | {"LD_PRELOAD": str(library)})
+
+
+class SlowDisks(SlowSyncs, Cluster):
+    workers = 1
+    level = None
 
 
 def measure(cluster: Cluster, in_flight: int) -> str:
     """Describes the medians of a few short runs."""
     options = ("--threads", 1, "--concurrency", in_flight, "--duration", "2s", "--deadline", "10s")
     reports = [cluster.load(*options) for _ in range(ROUNDS)]
-    if any(report["allowed"] != report["checks"] or report["errors"] for report in reports):
-        raise BenchError(f"not every check was granted: {reports}")
+    for report in reports:
+        require_all_granted(report)
     rate = statistics.median(report["checks_per_second"] for report in reports)
     latency = statistics.median(report["latency_us"]["p50"] for report in reports)
     cpu = statistics.median(report["server_cpu_ns"] for report in reports)

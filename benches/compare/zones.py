@@ -18,7 +18,7 @@ import harness
 import install
 import sdks
 from compare import version
-from harness import PROGRAMS, BenchError
+from harness import PROGRAMS, BenchError, require_all_granted
 from network import ZONES, Network
 from systems import IncrexWithoutWait, IncrexWithWait, Load, ReplicatedRedisPort
 from tables import table
@@ -33,11 +33,6 @@ WARM_UP_SECONDS = 3
 # `WAIT` blocks its connection, so concurrent checks need a pool. With this many connections, a
 # check does not wait for another.
 REDIS_POOL_SIZE = 32
-
-
-def require_all_granted(report):
-    if report["allowed"] != report["checks"] or report.get("errors"):
-        raise BenchError(f"not every check was granted: {report}")
 
 
 class Nodes(ReplicatedRedisPort):
