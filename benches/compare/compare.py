@@ -45,7 +45,7 @@ def parse_arguments():
     add = parser.add_argument
     path = {"type": lambda text: Path(text).resolve()}
     add("suite", nargs="?", choices=SUITES, default="single",
-        help="one node (the default), three replicas, those with a tolerance, or the SDKs; "
+        help="one node (the default), three replicas, those with a tolerance, plans, or the SDKs; "
         "see also `tools/bench limit`, `tools/bench zones` and `tools/bench scaling`")
     add("--quick", action="store_true", help="one short round, to see that everything works")
     add("--out", **path, metavar="DIR", help="default: benches/results; for a partial run, target/bench")

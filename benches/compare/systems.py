@@ -13,7 +13,8 @@ from harness import HOST, BenchError, Cluster, Server, connect_tcp, free_ports, 
 HALF_OF_THE_CORES = max(1, len(os.sched_getaffinity(0)) // 2)
 
 # The load generator replaces the hash signs with a random number.
-KEY = "key-######"
+NUMBER = "######"
+KEY = f"key-{NUMBER}"
 
 
 @dataclass(frozen=True)
@@ -51,6 +52,11 @@ class RespConnection:
         self.stream.write(request.encode())
         self.stream.flush()
         return self.read_reply()
+
+    def pipeline(self, requests: list[str]) -> list[str | list[str]]:
+        """Sends the requests in one write, and returns their replies."""
+        first = self.call("".join(requests))
+        return [first, *(self.read_reply() for _ in requests[1:])]
 
     def read_reply(self):
         line = self.stream.readline().decode().strip()

@@ -3,15 +3,16 @@
 import signal
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Optional
+from typing import Any, Optional
 
 import accuracy
 import counts
 import failover
+import plans
 import sdks
 from admin import AdminWorkload
 from envoy import EnvoyRatelimit, ReplicatedGrpc
-from harness import MOST_DEFAULT_WORKERS
+from harness import MOST_DEFAULT_WORKERS, require_all_granted
 from systems import (
     FewQuicClients, Gubernator, Increx, IncrexWithoutWait, IncrexWithWait, Leases, Limit, Load,
     LuaCounter, LuaLog, OneReplica, Quic, RedisPort, ReplicatedHttp, ReplicatedRedisPort,
@@ -42,6 +43,15 @@ class LoadWorkload:
             if self.has_counts:
                 return counts.measure(server, lambda: server.generate(self.load, seconds))
             return server.generate(self.load, seconds)
+
+
+class WithinLimitsWorkload(LoadWorkload):
+    """Fails unless every check is granted. Denials write nothing, and would flatter a system."""
+
+    def measure(self, system: type, programs: dict[str, Any], seconds: float) -> dict[str, Any]:
+        report = super().measure(system, programs, seconds)
+        require_all_granted(report)
+        return report
 
 
 def with_baseline(workload):
@@ -204,6 +214,19 @@ TOLERANCE_WORKLOADS = [
     *(with_tolerance(100, keys, clients) for keys in ("uniform", "skewed") for clients in (1, 48)),
 ]
 
+
+def with_plans(name: str, title: str, kind: str, clients: int) -> LoadWorkload:
+    load = Load(clients, clients, keys=plans.KEYS, limit=plans.WINDOW)
+    return WithinLimitsWorkload(
+        name, title, kind, load, plans.SYSTEMS, plans.PAIRS, has_counts=True
+    )
+
+
+PLAN_WORKLOADS = [
+    with_plans("plans-one-at-a-time", "One check at a time", "latency", 1),
+    with_plans("plans-unpipelined", "48 clients, one in flight each", "throughput", 48),
+]
+
 SDK_WORKLOADS = [
     LoadWorkload(
         "sdks-one-at-a-time", "One caller", "client-cpu",
@@ -243,5 +266,6 @@ SUITES = {
     # A QUIC client connects to every node, and those handshakes would distort a shorter run.
     "replicas": Suite("Three nodes on one machine", "replicas.md", REPLICA_WORKLOADS, seconds=4),
     "tolerance": Suite("Three nodes that answer from memory", "tolerance.md", TOLERANCE_WORKLOADS),
+    "plans": Suite("Plans on three nodes, with syncs of 2 ms", "plans.md", PLAN_WORKLOADS),
     "sdks": Suite("The SDKs and the admin commands, with one node and one replica", "sdks.md", SDK_WORKLOADS),
 }
