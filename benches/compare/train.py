@@ -8,12 +8,14 @@ import resource
 import signal
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import envoy
 import harness
 import install
 import overload
+import plans
 import systems
 import tolerance
 from harness import BenchError, Cluster
@@ -63,6 +65,17 @@ def train_with(system, programs):
         nodes.stop()
 
 
+def train_with_plans(programs: dict[str, object]) -> None:
+    # With few keys, most checks are not a key's first.
+    loads = [replace(load, keys=plans.KEYS) for load in LOADS]
+    for system in (plans.Plan, plans.UnsyncedPlan, plans.UserAndCustomer):
+        with system(programs, plans.WINDOW) as nodes:
+            nodes.warm_up(loads[0], SECONDS)
+            for load in loads:
+                nodes.generate(load, SECONDS)
+            nodes.stop()
+
+
 def train_with_tolerance(programs: dict[str, object]) -> None:
     # With a short window, the answers from memory begin sooner.
     limit = systems.Limit(1000, 5)
@@ -88,6 +101,7 @@ def main():
     }
     train_with(systems.ReplicatedHttp, programs)
     train_with(envoy.ReplicatedGrpc, programs)
+    train_with_plans(programs)
     train_with_tolerance(programs)
 
 
