@@ -29,8 +29,8 @@ class WithTolerance(Cluster):
         if "tolerance" not in self.policy:
             self.policy = f'tolerance = "{TOLERANCE}"\n{self.policy}'
         super().start()
-        # The nodes need a moment to confirm their claims, and then wait for a bucket more.
-        time.sleep(3 + 1.05 * self.window_seconds)
+        # The nodes need a moment to confirm their claims, and then wait for 3 s and a bucket more.
+        time.sleep(6 + 1.05 * self.window_seconds)
 
     def count(self, metric: re.Pattern[str]) -> int:
         """Returns the sum of a counter over all nodes."""

@@ -521,6 +521,10 @@ impl Coordinator {
             .collect();
         self.handle.forwarder.set_nodes(&routes);
         self.driver.network_mut().set_targets(addresses);
+        // A survey leaves out the nodes that the verifier knows to be removed, so this comes first.
+        let removed = roster.entries().filter(|entry| entry.is_removed());
+        let removed = removed.map(|entry| entry.node).collect();
+        self.streams.contacts().set_removed(removed);
         self.network().verifier().set_roster(roster.clone());
 
         self.handle.catalog.set_members(self.members.others());

@@ -1,18 +1,26 @@
 //! Keeps this node's claim in step with its slots and policies, and holds its surveys.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_core::types::{Backoff, ClusterVersion, MonoTime, Slot, SlotSet};
-use ratelimit_engine::escrow::{Claim, TermsByPolicy};
+use ratelimit_core::types::{Backoff, ClusterVersion, MonoTime, NodeId, Slot, SlotSet};
+use ratelimit_engine::escrow::{Claim, MAX_SILENCE_MS, TermsByPolicy};
 use ratelimit_engine::{Engine, clock};
 use tokio::task::JoinSet;
 
 use crate::catalog::{Catalog, CatalogService};
 use crate::proxy::Forwarder;
+use crate::replication::streams::Contacts;
 
 /// The pauses between surveys that leave something to do. Each dials every member.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
+
+/// For how long the result of one update lets the node answer.
+const UPDATE_VALID_MS: u64 = 1000;
+
+/// The oldest contact on which an update may rely.
+const MAX_CONTACT_AGE: Duration = Duration::from_millis(MAX_SILENCE_MS - UPDATE_VALID_MS);
 
 #[derive(Debug)]
 pub(crate) struct ClaimKeeper {
@@ -45,11 +53,13 @@ impl ClaimKeeper {
     }
 
     /// Call this several times a second, on the runtime of the peer network.
-    pub(crate) fn update(&mut self) {
-        let (claim, connected) = self.wanted();
+    pub(crate) fn update(&mut self, contacts: &Contacts) {
+        // The process may freeze at any point, so the clock is read before the contacts.
+        let until = self.engine.now().plus_ms(UPDATE_VALID_MS);
+        let (claim, connected) = self.wanted(&contacts.recent(MAX_CONTACT_AGE));
         let engine = Arc::clone(&self.engine);
         let escrow = engine.escrow();
-        escrow.change_claims(|claims| claims.set_connected(connected));
+        escrow.change_claims(|claims| claims.set_connected(connected, until));
         // A failed write stops the node.
         escrow
             .reserves()
@@ -78,7 +88,7 @@ impl ClaimKeeper {
     }
 
     /// What this node should claim, and the slots in which it is not cut off.
-    fn wanted(&mut self) -> (Claim, SlotSet) {
+    fn wanted(&mut self, in_touch: &BTreeSet<NodeId>) -> (Claim, SlotSet) {
         let mut claim = Claim::default();
         let mut connected = SlotSet::EMPTY;
         let terms = self.active_terms();
@@ -87,6 +97,7 @@ impl ClaimKeeper {
         }
 
         let local = self.engine.info().node;
+        let is_in_touch = |node: NodeId| node == local || in_touch.contains(&node);
         let mut is_replicated = false;
         for slot in Slot::all() {
             let Some(owner) = self.forwarder.map().owner_info(slot) else {
@@ -104,7 +115,9 @@ impl ClaimKeeper {
                 } else {
                     self.forwarder.is_unresponsive(owner.node)
                 };
-                connected.set(slot, !is_cut_off);
+                // A process that has just woken up has not noticed yet that it is cut off.
+                let has_contact = owner.replicas.has_quorum(is_in_touch);
+                connected.set(slot, has_contact && !is_cut_off);
             }
         }
 

@@ -8,6 +8,9 @@
 //! Of four nodes that answer within one window, the last to begin its survey would have seen the
 //! other three claims. A node that has restarted has no claims, and so waits again. One that is
 //! silent may still be answering, so no claim is confirmed until it replies or has been removed.
+//!
+//! A node that has been removed may still be running. It stops answering within [`MAX_SILENCE_MS`], so
+//! every survey takes effect only after that time.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +20,13 @@ use serde::{Deserialize, Serialize};
 
 use super::terms::TermsByPolicy;
 use crate::policy::terms::Terms;
+
+/// How long a node may answer in a slot after its last contact with another of the slot's replicas.
+pub const MAX_SILENCE_MS: u64 = 3000;
+
+/// From the end of a survey until the nodes that it has left out have stopped answering. Their clocks
+/// may be a little slower than this node's.
+pub(super) const SURVEY_DELAY_MS: u64 = MAX_SILENCE_MS + 100;
 
 /// Where and how a node is answering from memory, or means to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +43,8 @@ pub(super) struct Confirmed {
     policies: BTreeMap<String, (Terms, SlotTime)>,
     /// The slots in which this node is a replica, and in touch with the owner or a quorum.
     connected: SlotSet,
+    /// When `connected` is too old to rely on.
+    connected_until: SlotTime,
 }
 
 impl Default for Confirmed {
@@ -41,6 +53,7 @@ impl Default for Confirmed {
             slots: SlotArray::from_fn(|_| None),
             policies: BTreeMap::new(),
             connected: SlotSet::EMPTY,
+            connected_until: SlotTime::ZERO,
         }
     }
 }
@@ -49,9 +62,14 @@ impl Confirmed {
     /// When the node's wait for a key in `slot` has begun, unless it must not answer at all.
     #[inline]
     pub(super) fn since(&self, slot: Slot, policy: &str, terms: Terms) -> Option<SlotTime> {
-        let confirmed_at = self.slots[slot].filter(|_| self.connected.contains(slot))?;
+        let confirmed_at = self.slots[slot]?;
         let &(promised, promised_at) = self.policies.get(policy)?;
         (promised == terms).then(|| confirmed_at.max(promised_at))
+    }
+
+    #[inline]
+    pub(super) fn is_connected(&self, slot: Slot, now: SlotTime) -> bool {
+        self.connected.contains(slot) && now < self.connected_until
     }
 }
 
@@ -85,10 +103,12 @@ impl Claims {
         self.has_changed = true;
     }
 
-    /// Stops answering in all other slots. The node keeps its claim, and need not wait again.
-    pub fn set_connected(&mut self, slots: SlotSet) {
-        self.has_changed |= slots != self.confirmed.connected;
+    /// Stops answering in all other slots, and at `until` in these too. The node keeps its claim, and
+    /// need not wait again.
+    pub fn set_connected(&mut self, slots: SlotSet, until: SlotTime) {
+        self.has_changed |= !slots.is_empty() || !self.confirmed.connected.is_empty();
         self.confirmed.connected = slots;
+        self.confirmed.connected_until = until;
     }
 
     /// Whether the whole claim has been confirmed.
@@ -100,17 +120,18 @@ impl Claims {
 
     /// Records a survey that has ended `now`, and in which all `others` have replied.
     pub fn on_survey(&mut self, others: &[Claim], now: SlotTime) {
+        let since = now.plus_ms(SURVEY_DELAY_MS);
         for slot in self.claim.slots.iter() {
             let rivals = others.iter().filter(|other| other.slots.contains(slot));
             if (rivals.count() as u64) < ALLOWANCES {
-                self.confirmed.slots[slot].get_or_insert(now);
+                self.confirmed.slots[slot].get_or_insert(since);
             }
         }
         for (policy, &terms) in &self.claim.terms.0 {
             self.confirmed
                 .policies
                 .entry(policy.clone())
-                .or_insert((terms, now));
+                .or_insert((terms, since));
         }
         self.has_changed = true;
     }

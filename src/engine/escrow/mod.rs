@@ -29,7 +29,7 @@ use ratelimit_core::types::SlotTime;
 use smallvec::SmallVec;
 
 use self::claims::Confirmed;
-pub use self::claims::{Claim, Claims};
+pub use self::claims::{Claim, Claims, MAX_SILENCE_MS};
 pub use self::ledger::{DueReport, Ledger, ReportId};
 use self::ledger::{LockedLedger, NewGrant};
 pub use self::reserves::Reserves;
@@ -145,10 +145,11 @@ impl Escrow {
         let query = &check.query;
         let slot = query.id.slot();
         let terms = check.policy.terms?;
-        let since = self
-            .confirmed
-            .load()
-            .since(slot, &check.policy.name, terms)?;
+        let confirmed = self.confirmed.load();
+        let since = confirmed.since(slot, &check.policy.name, terms)?;
+        if !confirmed.is_connected(slot, now) {
+            return None;
+        }
         let fail_stop = self.states.fail_stop();
         if query.cost == 0 || fail_stop.is_tripped() || self.states.damaged().contains(slot) {
             return None;

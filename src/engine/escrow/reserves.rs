@@ -13,9 +13,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use ratelimit_core::types::SlotTime;
 
-use super::claims::Claim;
+use super::claims::{Claim, SURVEY_DELAY_MS};
 use super::terms::TermsByPolicy;
 use crate::policy::registry::PolicyRegistry;
+use crate::policy::terms::Terms;
 use crate::state::state_store::StateStore;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::store::StoreError;
@@ -110,7 +111,7 @@ impl Reserves {
                 release.needed.join(&claim.terms);
             }
             let terms = held.0[policy];
-            release.due = Some(now.plus_ms(terms.window_ms + 1));
+            release.due = Some(release_time(terms, now));
             !release.needed.covers(policy, terms)
         });
     }
@@ -150,6 +151,12 @@ impl Reserves {
         }
         Ok(())
     }
+}
+
+/// When no grant under `terms` can count any more, if a survey that has ended `now` has found no claim.
+fn release_time(terms: Terms, now: SlotTime) -> SlotTime {
+    let last_answer = now.plus_ms(SURVEY_DELAY_MS);
+    last_answer.plus_ms(terms.window_ms + 1)
 }
 
 fn publish(held: &TermsByPolicy, policies: &PolicyRegistry) {

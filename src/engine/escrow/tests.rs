@@ -54,7 +54,7 @@ fn ready_engine() -> Arc<Engine> {
         .unwrap();
     escrow.change_claims(|claims| {
         let slots: SlotSet = Slot::all().collect();
-        claims.set_connected(slots.clone());
+        claims.set_connected(slots.clone(), SlotTime::NEVER);
         claims.set_claim(Claim { slots, terms });
         claims.on_survey(&[], SlotTime::ZERO);
     });
@@ -245,4 +245,14 @@ fn a_fourth_claim_is_not_confirmed_until_another_has_withdrawn() {
     assert!(!claims.is_settled());
     claims.on_survey(&[claim.clone(), claim, Claim::default()], SlotTime::ZERO);
     assert!(claims.is_settled());
+}
+
+#[test]
+fn a_node_stops_answering_if_its_contacts_are_not_renewed() {
+    let engine = ready_engine();
+    for (until, expected) in [(engine.now(), false), (SlotTime::NEVER, true)] {
+        let escrow = engine.escrow();
+        escrow.change_claims(|claims| claims.set_connected(Slot::all().collect(), until));
+        assert_eq!(is_from_memory(&engine, "api", "k"), expected);
+    }
 }

@@ -35,7 +35,7 @@ const ALLOWANCE: u64 = 2;
 const KEYS: u32 = 16;
 
 /// From a change of the claims until the nodes answer from memory.
-const WAIT: Millis = POLICY.window + 8 * SECOND;
+const WAIT: Millis = POLICY.window + 11 * SECOND;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ToleranceScript {
@@ -47,6 +47,10 @@ pub(crate) enum ToleranceScript {
     RestartedReplica,
     /// A replica is paused until it has been replaced, and then goes on answering
     PausedReplica,
+    /// A replica is paused and removed, and wakes up once the reserve has gone
+    RemovedReplica,
+    /// The tolerance changes and is removed, and each survey takes effect a few seconds late
+    SurveyDelay,
     /// A replica is killed before it can report, and the policy loses its tolerance
     RemovedTolerance,
     /// The same, and the cluster gets a new node
@@ -57,7 +61,8 @@ pub(crate) enum ToleranceScript {
 
 impl ToleranceScript {
     pub(crate) fn run(self) {
-        let nodes = if self == Self::PausedReplica { 4 } else { 3 };
+        let has_spare = matches!(self, Self::PausedReplica | Self::RemovedReplica);
+        let nodes = if has_spare { 4 } else { 3 };
         let world = &mut World::start(nodes, &policy_text(POLICY, Some(PERCENT)), |options| {
             options.cluster.replicas = 3;
             options.cluster.repair_after = Duration::from_secs(5);
@@ -87,14 +92,11 @@ impl ToleranceScript {
                 );
             }
             Self::PausedReplica => paused_replica(world, victim),
+            Self::RemovedReplica => removed_replica(world, victim),
+            Self::SurveyDelay => survey_delay(world, victim),
             Self::RemovedTolerance | Self::LateJoin => {
                 lose_allowances(world, victim);
-                world.admin(victim, async |admin| {
-                    admin
-                        .apply_policies(&policy_text(POLICY, None))
-                        .await
-                        .map(drop)
-                });
+                set_tolerance(world, victim, None);
                 world.run_for(SECOND);
                 if self == Self::LateJoin {
                     world.add_node();
@@ -171,6 +173,49 @@ fn paused_replica(world: &mut World, victim: MachineId) {
     });
     world.unpause(victim);
     with_callers(world, &others, send_burst);
+}
+
+fn removed_replica(world: &mut World, victim: MachineId) {
+    let others = others(world, victim);
+    let node = world.node_id(victim).expect("the node has started");
+    world.pause(victim);
+    disconnect(world, victim, &others);
+    world.run_for(15 * SECOND);
+    world.command(others[0], NodeCommand::Remove { node: node.0 });
+    set_tolerance(world, others[0], None);
+    world.run_for(10 * SECOND + WAIT);
+
+    let tally = with_callers(world, &others, send_burst);
+    expect("grants without a reserve", tally.granted, POLICY.limit);
+
+    let connect = PinnedCaller::prepare(world, victim, POLICY);
+    world.spawn(async move {
+        connect().check(&keys(), ALLOWANCE).await;
+    });
+    world.unpause(victim);
+    world.run_for(2 * SECOND);
+}
+
+/// A survey cannot tell whether it has left out a removed node that is still answering.
+fn survey_delay(world: &mut World, endpoint: MachineId) {
+    let too_early = POLICY.window + 2 * SECOND;
+    let reserve = 9;
+    set_tolerance(world, endpoint, Some(45));
+    world.run_for(too_early);
+    expect("early grants from memory", burst(world).from_memory, 0);
+
+    world.run_for(WAIT);
+    set_tolerance(world, endpoint, None);
+    world.run_for(too_early);
+    let granted = burst(world).granted;
+    expect("grants beside the reserve", granted, POLICY.limit - reserve);
+}
+
+fn set_tolerance(world: &World, endpoint: MachineId, percent: Option<u8>) {
+    world.admin(endpoint, async move |admin| {
+        let text = policy_text(POLICY, percent);
+        admin.apply_policies(&text).await.map(drop)
+    });
 }
 
 /// Has `victim` grant its allowances, which the others never learn of, and restarts it.

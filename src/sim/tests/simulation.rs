@@ -513,6 +513,8 @@ mod tolerance {
         cut_off_replica: "--tolerance-script cut-off-replica",
         restarted_replica: "--tolerance-script restarted-replica",
         paused_replica: "--tolerance-script paused-replica",
+        removed_replica: "--tolerance-script removed-replica",
+        survey_delay: "--tolerance-script survey-delay",
         removed_tolerance: "--tolerance-script removed-tolerance",
         late_join: "--tolerance-script late-join",
         one_replica: "--tolerance-script one-replica",

@@ -335,7 +335,7 @@ impl Controller {
                 .update(&self.engine, &mut self.coordinator)
                 .await;
             self.relay_offers.update(&self.coordinator);
-            self.claims.update();
+            self.claims.update(self.streams.contacts());
             self.drain.advance(&mut self.coordinator).await;
             self.generation
                 .advance(&self.engine, &self.coordinator, now);

@@ -10,6 +10,7 @@ use ratelimit_core::types::MonoTime;
 use ratelimit_engine::storage::store::StoreOp;
 use ratelimit_engine::{CommitQuorum, Engine, clock};
 
+use super::contacts::Contacts;
 use super::events::StreamEvents;
 use super::inbound::InboundStreams;
 use crate::peer::RejectionCounters;
@@ -28,6 +29,7 @@ pub(crate) struct StreamContext {
     pub(super) stored: Arc<StoredCommitIndex>,
     pub(super) inbound: InboundStreams,
     pub(super) events: StreamEvents,
+    pub(super) contacts: Contacts,
     /// Serializes [`StreamContext::forward_reports`].
     report_lock: Mutex<()>,
     started_at: MonoTime,
@@ -49,6 +51,7 @@ impl StreamContext {
             stored,
             inbound: InboundStreams::default(),
             events: StreamEvents::default(),
+            contacts: Contacts::default(),
             report_lock: Mutex::default(),
             started_at: clock::mono_now(),
         }

@@ -12,6 +12,7 @@
 //! - [`receiver`]: the replica's end. [`inbound`] is the state that it shares with the controller.
 //! - [`context`]: what all streams share.
 //! - [`clocks`]: the slot clocks, as both ends remember them.
+//! - [`contacts`]: whose pings are echoed, and who has echoed this node's.
 //! - [`events`]: what both ends report to the controller.
 //!
 //! A panic in any of these tasks trips the fail-stop latch. `ratelimitd` aborts before that, but in
@@ -20,6 +21,7 @@
 //! This module only does I/O. The tracker, the sequencer and the table make the decisions.
 
 mod clocks;
+mod contacts;
 mod context;
 mod events;
 mod inbound;
@@ -37,6 +39,7 @@ use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotSet};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
+pub(crate) use self::contacts::Contacts;
 pub(crate) use self::context::StreamContext;
 use self::receiver::StreamAcceptor;
 use self::sender::ReplicationSender;
@@ -77,6 +80,10 @@ impl ReplicationStreams {
             sender_tasks: Mutex::default(),
             _timer_task: timer_task,
         })
+    }
+
+    pub(crate) fn contacts(&self) -> &Contacts {
+        &self.shared.contacts
     }
 
     /// The handler for streams that other nodes open.

@@ -115,8 +115,9 @@ impl LinkHandler for StreamAcceptor {
                 !(self.shared.engine.committer().disk_blocks_grants()
                     && self.shared.replicator.is_active())
             };
+            let may_echo = || is_healthy() && self.shared.contacts.may_echo(owner);
             let connection = link.connection.clone();
-            with_ping_replies(&connection, is_healthy, self.receive(guard.stream(), link)).await
+            with_ping_replies(&connection, may_echo, self.receive(guard.stream(), link)).await
         })
     }
 }

@@ -123,9 +123,11 @@ impl ReplicationSender {
         let mut was_responsive = false;
         let mut was_overloaded = false;
         while !pinger.is_dead() {
+            let sent_at = clock::mono_now();
             let outcome = pinger.ping(vitals.lateness().multiplier()).await;
             if let PingOutcome::Echoed { was_lost } = outcome {
                 vitals.on_echo(self.peer.node, was_lost);
+                self.shared.contacts.on_echo(self.peer.node, sent_at);
             }
             let is_responsive = outcome.is_responsive();
             if is_responsive && was_responsive {
