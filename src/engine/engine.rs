@@ -133,7 +133,7 @@ impl Engine {
             info: recovered.info,
             versions: Arc::clone(&recovered.versions),
             keys: KeyAccess::new(&states, &quorum, &quarantine, &checker),
-            escrow: Escrow::load(&states)?,
+            escrow: Escrow::load(&states, &recovered.versions)?,
             recorder: DecisionRecorder::new(&checker),
             checker,
             disk_space: DiskSpaceMonitor::default(),

@@ -20,7 +20,7 @@ impl ClusterVersion {
 
     /// Nodes share which policies have credentials, record which leave grants unsynced, and can
     /// search each other for usage. A file override can be literal, and a row has room for more
-    /// retired counters.
+    /// retired counters. A node stores when a tolerance's reserve ends.
     pub const V3: Self = Self(3);
 
     /// The oldest version that this release supports.

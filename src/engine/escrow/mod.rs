@@ -37,6 +37,7 @@ pub use self::terms::TermsByPolicy;
 use crate::request::check::{ResolvedCheck, from_verdict};
 use crate::response::{CheckMode, PendingDecision};
 use crate::state::state_store::StateStore;
+use crate::state::version_gate::VersionGate;
 use crate::storage::store::{StoreError, StoreOp};
 use crate::table::key::{self, CopyGrant};
 
@@ -56,10 +57,13 @@ pub struct Escrow {
 }
 
 impl Escrow {
-    pub(crate) fn load(states: &Arc<StateStore>) -> Result<Self, StoreError> {
+    pub(crate) fn load(
+        states: &Arc<StateStore>,
+        versions: &Arc<VersionGate>,
+    ) -> Result<Self, StoreError> {
         Ok(Self {
             states: Arc::clone(states),
-            reserves: Reserves::load(states)?,
+            reserves: Reserves::load(states, versions)?,
             claims: Mutex::default(),
             confirmed: ArcSwap::default(),
             ledger: Ledger::new(states),

@@ -23,9 +23,7 @@ impl TermsByPolicy {
 
     /// Whether it has `terms` for `policy`, or greater ones.
     pub(super) fn covers(&self, policy: &str, terms: Terms) -> bool {
-        self.0
-            .get(policy)
-            .is_some_and(|&own| own.join(terms) == own)
+        self.0.get(policy).is_some_and(|own| own.covers(terms))
     }
 
     /// Raises its terms until they cover those of `other`.

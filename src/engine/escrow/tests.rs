@@ -12,7 +12,7 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::report::ReportOutcome;
 use ratelimit_core::types::{Position, Slot, SlotSet, SlotTime};
 
-use super::{Claim, Claims, TermsByPolicy};
+use super::{Claim, Claims, Reserves, TermsByPolicy};
 use crate::state::clock_stamp;
 use crate::storage::memory::MemoryStore;
 use crate::storage::store::Store as _;
@@ -254,5 +254,28 @@ fn a_node_stops_answering_if_its_contacts_are_not_renewed() {
         let escrow = engine.escrow();
         escrow.change_claims(|claims| claims.set_connected(Slot::all().collect(), until));
         assert_eq!(is_from_memory(&engine, "api", "k"), expected);
+    }
+}
+
+#[test]
+fn a_release_survives_a_restart_and_so_does_a_promise_that_cancels_it() {
+    for is_promised_again in [false, true] {
+        let engine = ready_engine();
+        let policies = engine.policies();
+        let reserves = engine.escrow().reserves();
+        let terms = reserves.held();
+        assert!(reserves.begin_releases(&TermsByPolicy::default()));
+        reserves.on_survey(&[], engine.now());
+        reserves.finish_releases(engine.now(), policies).unwrap();
+        if is_promised_again {
+            reserves.promise(&terms, policies).unwrap();
+        }
+
+        let restarted = Reserves::load(&engine.escrow().states, engine.versions()).unwrap();
+        restarted.finish_releases(engine.now(), policies).unwrap();
+        assert_eq!(restarted.held(), terms);
+        let much_later = engine.now().plus_ms(3_600_000);
+        restarted.finish_releases(much_later, policies).unwrap();
+        assert_eq!(restarted.held().is_empty(), !is_promised_again);
     }
 }

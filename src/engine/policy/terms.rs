@@ -31,6 +31,11 @@ impl Terms {
         })
     }
 
+    /// Whether they are at least `other`.
+    pub(crate) fn covers(self, other: Self) -> bool {
+        self.join(other) == self
+    }
+
     /// The least terms that cover both.
     pub(crate) fn join(self, other: Self) -> Self {
         Self {

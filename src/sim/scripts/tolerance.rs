@@ -57,6 +57,8 @@ pub(crate) enum ToleranceScript {
     LateJoin,
     /// The same, but the tolerance stays, and the replica count becomes 1
     OneReplica,
+    /// The policy loses its tolerance, and the nodes restart more often than the window is long
+    FrequentRestarts,
 }
 
 impl ToleranceScript {
@@ -93,6 +95,7 @@ impl ToleranceScript {
             }
             Self::PausedReplica => paused_replica(world, victim),
             Self::RemovedReplica => removed_replica(world, victim),
+            Self::FrequentRestarts => frequent_restarts(world, victim),
             Self::SurveyDelay => survey_delay(world, victim),
             Self::RemovedTolerance | Self::LateJoin => {
                 lose_allowances(world, victim);
@@ -209,6 +212,20 @@ fn survey_delay(world: &mut World, endpoint: MachineId) {
     world.run_for(too_early);
     let granted = burst(world).granted;
     expect("grants beside the reserve", granted, POLICY.limit - reserve);
+}
+
+fn frequent_restarts(world: &mut World, endpoint: MachineId) {
+    set_tolerance(world, endpoint, None);
+    world.run_for(3 * SECOND);
+    let end = now() + WAIT;
+    while now() < end && !recorder::has_violation() {
+        for id in world.machines() {
+            restart(world, id);
+        }
+    }
+    world.run_for(3 * SECOND);
+    let granted = burst(world).granted;
+    expect("grants without a reserve", granted, POLICY.limit);
 }
 
 fn set_tolerance(world: &World, endpoint: MachineId, percent: Option<u8>) {

@@ -518,6 +518,7 @@ mod tolerance {
         removed_tolerance: "--tolerance-script removed-tolerance",
         late_join: "--tolerance-script late-join",
         one_replica: "--tolerance-script one-replica",
+        frequent_restarts: "--tolerance-script frequent-restarts",
     }
 }
 
