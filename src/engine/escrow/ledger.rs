@@ -3,8 +3,12 @@
 //! A permit is *missing* until a quorum has counted it and the copy has reached that position, or
 //! else until it has left its key's longest window. The ledger is apart from the table, so a snapshot
 //! or a change of role does not affect it.
+//!
+//! A key whose reports will never be confirmed is *stuck* for a whole window, which may be a day. All
+//! policies share the ledger, so it forgets such keys if they are many, and *closes* their slots for
+//! their policy instead. Keys that it does not have then go to their owners until that window is over.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
@@ -24,6 +28,9 @@ const STRIPES: usize = 16;
 /// keys a second, or reports that fail.
 const MAX_KEYS_PER_STRIPE: usize = 4096;
 
+/// The rest of a stripe is kept for the keys whose reports succeed.
+const MAX_STUCK_KEYS_PER_STRIPE: usize = MAX_KEYS_PER_STRIPE / 4;
+
 /// Once a stripe has so many unreported grants, all stripes together about fill the batches. Waiting
 /// for more would save nothing, and counting them all at once would hold up the owners' checks.
 const URGENT_GRANTS_PER_STRIPE: u64 = 32;
@@ -35,12 +42,50 @@ const MAX_REPORTS_PER_KEY: usize = 32;
 struct Stripe {
     /// Ids are keyed hashes already, and the simulator needs the same order in every run.
     keys: HashMap<StateId, KeyEntry, BuildHasherDefault<DefaultHasher>>,
+    /// By the hash of a policy and a slot, until when forgotten keys may have missing permits.
+    closed: BTreeMap<(u64, Slot), SlotTime>,
     /// The checks that have ever been added.
     grants: u64,
     /// The value of `grants` at the last [`Ledger::take_due`].
     reported_grants: u64,
     /// Whether a key has asked for an [early report](LockedLedger::hurry) since then.
     is_hurried: bool,
+}
+
+impl Stripe {
+    /// If too many keys are stuck, forgets those of the policy that has the most.
+    fn forget_stuck_keys(&mut self, now: SlotTime) {
+        self.closed.retain(|_, until| *until > now);
+        let Some(policy) = self.policy_to_close() else {
+            return;
+        };
+        self.keys.retain(|key, entry| {
+            if entry.policy != policy || !entry.is_stuck() {
+                return true;
+            }
+            let until = self.closed.entry((policy, key.slot())).or_default();
+            *until = entry.lapses_at.max(*until);
+            false
+        });
+    }
+
+    fn policy_to_close(&self) -> Option<u64> {
+        if self.keys.len() <= MAX_STUCK_KEYS_PER_STRIPE {
+            return None;
+        }
+        let mut stuck = BTreeMap::<u64, usize>::new();
+        for entry in self.keys.values().filter(|entry| entry.is_stuck()) {
+            *stuck.entry(entry.policy).or_default() += 1;
+        }
+        let total: usize = stuck.values().sum();
+        let (policy, _) = stuck.into_iter().max_by_key(|&(_, keys)| keys)?;
+        (total > MAX_STUCK_KEYS_PER_STRIPE).then_some(policy)
+    }
+
+    fn is_closed(&self, policy: u64, slot: Slot, now: SlotTime) -> bool {
+        let until = self.closed.get(&(policy, slot));
+        until.is_some_and(|&until| until > now)
+    }
 }
 
 /// The missing permits of all keys.
@@ -54,6 +99,8 @@ pub struct Ledger {
 /// The grants of one key whose permits may still be missing.
 #[derive(Debug)]
 struct KeyEntry {
+    /// The hash of the policy's name.
+    policy: u64,
     /// Its permits are those that have not been sent.
     unsent: Report,
     /// When the latest grant leaves its window, by the node's clock.
@@ -67,6 +114,8 @@ struct SentReport {
     permits: u64,
     lapses_at: SlotTime,
     stored_at: Option<Position>,
+    /// Whether its outcome was [`ReportOutcome::Unconfirmed`].
+    is_given_up: bool,
 }
 
 impl KeyEntry {
@@ -83,6 +132,11 @@ impl KeyEntry {
             self.unsent.permits = 0;
         }
         self.unsent.permits + self.sent.iter().map(|sent| sent.permits).sum::<u64>()
+    }
+
+    /// Whether only time can free its permits.
+    fn is_stuck(&self) -> bool {
+        self.unsent.permits == 0 && self.sent.iter().all(|sent| sent.is_given_up)
     }
 }
 
@@ -171,12 +225,14 @@ impl Ledger {
                         permits: std::mem::take(&mut entry.unsent.permits),
                         lapses_at: entry.lapses_at,
                         stored_at: None,
+                        is_given_up: false,
                     });
                     let id = ReportId { key, round };
                     due.push(DueReport { id, report });
                 }
                 is_still_needed
             });
+            stripe.forget_stuck_keys(now);
         }
         due
     }
@@ -196,7 +252,7 @@ impl Ledger {
                 entry.unsent.permits += entry.sent.remove(index).permits;
             }
             // It stays missing for its whole window.
-            ReportOutcome::Unconfirmed => {}
+            ReportOutcome::Unconfirmed => entry.sent[index].is_given_up = true,
         }
     }
 }
@@ -205,6 +261,8 @@ impl Ledger {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NewGrant<'a> {
     pub(super) id: StateId,
+    /// The hash of the policy's name.
+    pub(super) policy: u64,
     pub(super) request: &'a CheckRequest<'a>,
     /// See [`Report::windows`].
     pub(super) windows: u64,
@@ -230,13 +288,22 @@ impl LockedLedger<'_> {
     }
 
     /// Whether there is room for a grant under these `windows`. One report cannot cover two plans.
-    pub(super) fn accepts(&mut self, key: StateId, windows: u64) -> bool {
+    pub(super) fn accepts(
+        &mut self,
+        policy: u64,
+        key: StateId,
+        windows: u64,
+        now: SlotTime,
+    ) -> bool {
         let stripe = self.stripe(key);
         match stripe.keys.get(&key) {
             Some(entry) => {
                 entry.unsent.windows == windows && entry.sent.len() < MAX_REPORTS_PER_KEY
             }
-            None => stripe.keys.len() < MAX_KEYS_PER_STRIPE,
+            None => {
+                stripe.keys.len() < MAX_KEYS_PER_STRIPE
+                    && !stripe.is_closed(policy, key.slot(), now)
+            }
         }
     }
 
@@ -254,6 +321,7 @@ impl LockedLedger<'_> {
         stripe.grants += 1;
         let request = grant.request;
         let entry = stripe.keys.entry(grant.id).or_insert_with(|| KeyEntry {
+            policy: grant.policy,
             unsent: Report {
                 policy: request.target.policy.name().to_owned(),
                 key: request.target.key.to_owned(),

@@ -178,7 +178,8 @@ impl Escrow {
         }
         let fits = missing_permits + query.cost <= allowance;
         let is_covered = window_ms <= terms.window_ms;
-        let has_room = ledger.accepts(query.id, key::hash_of_windows(query.id, &grant.limits));
+        let windows = key::hash_of_windows(query.id, &grant.limits);
+        let has_room = ledger.accepts(check.policy.hash, query.id, windows, now);
         (has_waited && fits && is_covered && has_room).then_some(grant)
     }
 
@@ -191,6 +192,7 @@ impl Escrow {
     ) -> PendingDecision {
         ledger.add(NewGrant {
             id: check.query.id,
+            policy: check.policy.hash,
             request,
             windows: key::hash_of_windows(check.query.id, &grant.limits),
             lapses_at: now.plus_ms(grant.limits.longest_window_ms() + 1),

@@ -279,3 +279,34 @@ fn a_release_survives_a_restart_and_so_does_a_promise_that_cancels_it() {
         assert_eq!(restarted.held().is_empty(), !is_promised_again);
     }
 }
+
+#[test]
+fn the_lost_reports_of_one_policy_close_only_their_slot_for_only_that_policy() {
+    let engine = ready_engine();
+    let ledger = engine.escrow().ledger();
+    let slot_of = |key: &str| engine.resolver().slot_of(key);
+    let lose_reports = |round| {
+        for due in ledger.take_due(round) {
+            ledger.settle(due.id, ReportOutcome::Unconfirmed);
+        }
+    };
+
+    // More keys than the ledger has room for, none of them in the slot of `spared`.
+    let keys = (0..80_000).map(|number: u32| number.to_string());
+    let keys = keys.filter(|key| slot_of(key) != slot_of("spared"));
+    let keys: Vec<_> = keys.collect();
+    for (batch, round) in keys.chunks(20_000).zip(0_u64..) {
+        for key in batch {
+            let check = CheckRequest::named("api", key, 1);
+            engine.grant_all_from_memory(&[check]);
+        }
+        lose_reports(round);
+    }
+    lose_reports(u64::MAX);
+
+    assert!(!is_from_memory(&engine, "api", &keys[0]));
+    assert!(is_from_memory(&engine, "api", "spared"));
+    for key in &keys[..100] {
+        assert!(is_from_memory(&engine, "brief", key));
+    }
+}

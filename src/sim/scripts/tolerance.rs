@@ -11,6 +11,7 @@ use clap::ValueEnum;
 use futures_util::future::join_all;
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::admin::NodeCommand;
+use ratelimit_core::types::Slot;
 
 use crate::hardware::network::{LinkQuality, MachineId};
 use crate::invariants::PolicySpec;
@@ -28,6 +29,14 @@ const POLICY: PolicySpec = PolicySpec {
     window: 20 * SECOND,
     durability: Durability::Process,
 };
+
+/// Its window outlasts a whole script.
+const LONG_POLICY: PolicySpec = PolicySpec {
+    name: "long",
+    window: 180 * SECOND,
+    ..POLICY
+};
+
 const PERCENT: u8 = 30;
 const ALLOWANCE: u64 = 2;
 
@@ -59,15 +68,23 @@ pub(crate) enum ToleranceScript {
     OneReplica,
     /// The policy loses its tolerance, and the nodes restart more often than the window is long
     FrequentRestarts,
+    /// A replica loses thousands of reports under a long window (quicker with `--slots 16`)
+    FlappingReplica,
 }
 
 impl ToleranceScript {
     pub(crate) fn run(self) {
         let has_spare = matches!(self, Self::PausedReplica | Self::RemovedReplica);
         let nodes = if has_spare { 4 } else { 3 };
-        let world = &mut World::start(nodes, &policy_text(POLICY, Some(PERCENT)), |options| {
+        let mut policies = policy_text(POLICY, Some(PERCENT));
+        let mut repair_after = Duration::from_secs(5);
+        if self == Self::FlappingReplica {
+            policies.push_str(&policy_text(LONG_POLICY, Some(PERCENT)));
+            repair_after = Duration::from_secs(100);
+        }
+        let world = &mut World::start(nodes, &policies, move |options| {
             options.cluster.replicas = 3;
-            options.cluster.repair_after = Duration::from_secs(5);
+            options.cluster.repair_after = repair_after;
         });
         let quarantines = false;
         world.history().record_replicas(3, quarantines);
@@ -96,6 +113,7 @@ impl ToleranceScript {
             Self::PausedReplica => paused_replica(world, victim),
             Self::RemovedReplica => removed_replica(world, victim),
             Self::FrequentRestarts => frequent_restarts(world, victim),
+            Self::FlappingReplica => flapping_replica(world, victim),
             Self::SurveyDelay => survey_delay(world, victim),
             Self::RemovedTolerance | Self::LateJoin => {
                 lose_allowances(world, victim);
@@ -228,6 +246,59 @@ fn frequent_restarts(world: &mut World, endpoint: MachineId) {
     expect("grants without a reserve", granted, POLICY.limit);
 }
 
+/// All keys are in one slot, so that a few thousand fill their part of the ledger.
+fn flapping_replica(world: &mut World, victim: MachineId) {
+    let others = others(world, victim);
+    let slot = Slot::all().find(|&slot| world.owner(slot) == Some(others[0]));
+    let is_in_slot = |key: &String| Some(world.slot_of(key)) == slot;
+    let lost: Vec<_> = (0..u32::MAX)
+        .map(key)
+        .filter(is_in_slot)
+        .take(8000)
+        .collect();
+    let watched = &lost[..KEYS as usize];
+    world.run_for(LONG_POLICY.window);
+
+    for flap in lost.chunks(2000) {
+        // Its report opens the connection on which the next ones get lost.
+        check_at(world, victim, watched);
+        world.run_for(SECOND);
+
+        disconnect(world, victim, &others);
+        for batch in flap.chunks(1000) {
+            let connect = PinnedCaller::prepare(world, victim, LONG_POLICY);
+            let batch = batch.to_vec();
+            world.spawn(async move {
+                connect().check(&batch, 1).await;
+            });
+        }
+        world.run_for(5 * SECOND);
+        reconnect(world, victim, &others);
+        world.settle();
+        world.run_for(10 * SECOND);
+    }
+
+    let tally = check_at(world, victim, watched);
+    expect("grants under another policy", tally.from_memory, 1);
+
+    // The ledger has forgotten these keys, but their permits are still missing.
+    let forgotten = watched.to_vec();
+    with_callers_of(
+        LONG_POLICY,
+        world,
+        &world.machines(),
+        async move |callers| send_burst_for(&forgotten, callers).await,
+    );
+}
+
+/// Sends one check for each of `keys`.
+fn check_at(world: &mut World, endpoint: MachineId, keys: &[String]) -> Tally {
+    let keys = keys.to_vec();
+    with_callers(world, &[endpoint], async move |callers| {
+        callers[0].check(&keys, 1).await
+    })
+}
+
 fn set_tolerance(world: &World, endpoint: MachineId, percent: Option<u8>) {
     world.admin(endpoint, async move |admin| {
         let text = policy_text(POLICY, percent);
@@ -275,10 +346,13 @@ fn burst(world: &mut World) -> Tally {
 }
 
 async fn send_burst(callers: &[PinnedCaller]) -> Tally {
-    let keys = keys();
+    send_burst_for(&keys(), callers).await
+}
+
+async fn send_burst_for(keys: &[String], callers: &[PinnedCaller]) -> Tally {
     let batches = callers
         .iter()
-        .map(|caller| caller.check(&keys, POLICY.limit));
+        .map(|caller| caller.check(keys, POLICY.limit));
     join_all(batches)
         .await
         .into_iter()
@@ -291,7 +365,16 @@ fn with_callers(
     machines: &[MachineId],
     work: impl AsyncFnOnce(&[PinnedCaller]) -> Tally + 'static,
 ) -> Tally {
-    let prepare = |&id: &MachineId| PinnedCaller::prepare(world, id, POLICY);
+    with_callers_of(POLICY, world, machines, work)
+}
+
+fn with_callers_of(
+    policy: PolicySpec,
+    world: &mut World,
+    machines: &[MachineId],
+    work: impl AsyncFnOnce(&[PinnedCaller]) -> Tally + 'static,
+) -> Tally {
+    let prepare = |&id: &MachineId| PinnedCaller::prepare(world, id, policy);
     let callers: Vec<_> = machines.iter().map(prepare).collect();
     let tally = Rc::new(Cell::new(Tally::default()));
     let result = Rc::clone(&tally);

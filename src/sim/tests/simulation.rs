@@ -519,6 +519,7 @@ mod tolerance {
         late_join: "--tolerance-script late-join",
         one_replica: "--tolerance-script one-replica",
         frequent_restarts: "--tolerance-script frequent-restarts",
+        flapping_replica: "--tolerance-script flapping-replica --slots 16",
     }
 }
 
