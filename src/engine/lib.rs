@@ -91,4 +91,4 @@ pub use self::status::{ClusterFields, node_status};
 pub use self::telemetry::load::LoadMeter;
 #[cfg(any(test, feature = "test-util"))]
 pub use self::telemetry::metrics::DegradedCounts;
-pub use self::telemetry::metrics::{CommitLatencies, DegradedReason, PolicyMetrics};
+pub use self::telemetry::metrics::{CommitLatencies, DegradedReason, MemoryMiss, PolicyMetrics};

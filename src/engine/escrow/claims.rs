@@ -39,6 +39,8 @@ pub struct Claim {
 /// Since when each part of a claim has been confirmed, by the node's clock.
 #[derive(Debug, Clone)]
 pub(super) struct Confirmed {
+    /// The slots of the claim, whether or not they are confirmed.
+    claimed: SlotSet,
     slots: SlotArray<Option<SlotTime>>,
     policies: BTreeMap<String, (Terms, SlotTime)>,
     /// The slots in which this node is a replica, and in touch with the owner or a quorum.
@@ -50,6 +52,7 @@ pub(super) struct Confirmed {
 impl Default for Confirmed {
     fn default() -> Self {
         Self {
+            claimed: SlotSet::EMPTY,
             slots: SlotArray::from_fn(|_| None),
             policies: BTreeMap::new(),
             connected: SlotSet::EMPTY,
@@ -59,7 +62,12 @@ impl Default for Confirmed {
 }
 
 impl Confirmed {
-    /// When the node's wait for a key in `slot` has begun, unless it must not answer at all.
+    #[inline]
+    pub(super) const fn is_claimed(&self, slot: Slot) -> bool {
+        self.claimed.contains(slot)
+    }
+
+    /// When the node's wait for a key in `slot` has begun, unless it still needs a survey.
     #[inline]
     pub(super) fn since(&self, slot: Slot, policy: &str, terms: Terms) -> Option<SlotTime> {
         let confirmed_at = self.slots[slot]?;
@@ -99,6 +107,7 @@ impl Claims {
         self.confirmed
             .policies
             .retain(|policy, (terms, _)| is_claimed(policy, terms));
+        self.confirmed.claimed.clone_from(&claim.slots);
         self.claim = claim;
         self.has_changed = true;
     }

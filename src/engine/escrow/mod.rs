@@ -34,12 +34,14 @@ pub use self::ledger::{DueReport, Ledger, ReportId};
 use self::ledger::{LockedLedger, NewGrant};
 pub use self::reserves::Reserves;
 pub use self::terms::TermsByPolicy;
+use crate::policy::terms::Terms;
 use crate::request::check::{ResolvedCheck, from_verdict};
 use crate::response::{CheckMode, PendingDecision};
 use crate::state::state_store::StateStore;
 use crate::state::version_gate::VersionGate;
 use crate::storage::store::{StoreError, StoreOp};
 use crate::table::key::{self, CopyGrant};
+use crate::telemetry::metrics::MemoryMiss;
 
 /// The longest that a grant waits to be reported. At a light load, the commits of the reports are most
 /// of a cluster's work, so they are sent sooner only if they are [urgent](Ledger::is_urgent).
@@ -105,7 +107,10 @@ impl Escrow {
         request: &CheckRequest<'_>,
         check: &ResolvedCheck<'_>,
     ) -> Option<PendingDecision> {
-        if request.needs_receipt || check.policy.terms.is_none() {
+        check.policy.terms?;
+        if request.needs_receipt {
+            let counters = &check.policy.counters;
+            counters.record_memory_miss(MemoryMiss::NeedsReceipt);
             return None;
         }
         let mut ledger = self.ledger.lock([check.query.id].into_iter());
@@ -139,48 +144,64 @@ impl Escrow {
         Some(parts.map(count).collect())
     }
 
-    /// Applies the three rules. `now` must have been read under the ledger's lock.
+    /// Like [`Self::apply_rules`], but counts the reason for a refusal instead of returning it.
     fn decide(
         &self,
         ledger: &mut LockedLedger<'_>,
         check: &ResolvedCheck<'_>,
         now: SlotTime,
     ) -> Option<CopyGrant> {
+        let terms = check.policy.terms?;
+        self.apply_rules(ledger, check, terms, now)
+            .inspect_err(|&miss| check.policy.counters.record_memory_miss(miss))
+            .ok()
+    }
+
+    /// Applies the three rules. `now` must have been read under the ledger's lock.
+    fn apply_rules(
+        &self,
+        ledger: &mut LockedLedger<'_>,
+        check: &ResolvedCheck<'_>,
+        terms: Terms,
+        now: SlotTime,
+    ) -> Result<CopyGrant, MemoryMiss> {
         let query = &check.query;
         let slot = query.id.slot();
-        let terms = check.policy.terms?;
         let confirmed = self.confirmed.load();
-        let since = confirmed.since(slot, &check.policy.name, terms)?;
-        if !confirmed.is_connected(slot, now) {
-            return None;
-        }
+        require(confirmed.is_claimed(slot), MemoryMiss::NoReplica)?;
+        let since = confirmed.since(slot, &check.policy.name, terms);
+        let since = since.ok_or(MemoryMiss::Unconfirmed)?;
+        require(confirmed.is_connected(slot, now), MemoryMiss::CutOff)?;
+        require(query.cost > 0, MemoryMiss::Cost)?;
         let fail_stop = self.states.fail_stop();
-        if query.cost == 0 || fail_stop.is_tripped() || self.states.damaged().contains(slot) {
-            return None;
+        if fail_stop.is_tripped() || self.states.damaged().contains(slot) {
+            return Err(MemoryMiss::UnknownUsage);
         }
 
         let _guard = fail_stop.trip_on_panic(StoreOp::Request);
         let mut missing_permits = 0;
-        let copy = self.states.table().lock_copy(now, query)?;
+        let copy = self.states.table().lock_copy(now, query);
+        let copy = copy.ok_or(MemoryMiss::UnknownUsage)?;
         let grant = key::check_copy(&copy, |position| {
             missing_permits = ledger.missing_permits(query.id, position, now);
             missing_permits
         })?;
         drop(copy);
 
-        let window_ms = grant.limits.longest_window_ms();
-        // A permit that was leased without a reserve can be spent until its bucket ends.
-        let wait_ms = window_ms + window_ms.div_ceil(BUCKETS_PER_WINDOW);
-        let has_waited = now.ms_since(since) > wait_ms;
         let allowance = allowance(terms.tolerance, &grant);
         if needs_early_report(&grant, missing_permits, allowance) {
             ledger.hurry(query.id);
         }
+        let window_ms = grant.limits.longest_window_ms();
+        require(window_ms <= terms.window_ms, MemoryMiss::LimitType)?;
+        require(query.cost <= allowance, MemoryMiss::Cost)?;
+        require(has_waited(since, window_ms, now), MemoryMiss::Waiting)?;
         let fits = missing_permits + query.cost <= allowance;
-        let is_covered = window_ms <= terms.window_ms;
+        require(fits, MemoryMiss::AllowanceUsed)?;
         let windows = key::hash_of_windows(query.id, &grant.limits);
         let has_room = ledger.accepts(check.policy.hash, query.id, windows, now);
-        (has_waited && fits && is_covered && has_room).then_some(grant)
+        require(has_room, MemoryMiss::Unreported)?;
+        Ok(grant)
     }
 
     fn count(
@@ -201,6 +222,17 @@ impl Escrow {
         simulation::observe(&"answer from memory");
         from_verdict(check, CheckMode::Consume, grant.decided)
     }
+}
+
+fn require(condition: bool, otherwise: MemoryMiss) -> Result<(), MemoryMiss> {
+    condition.then_some(()).ok_or(otherwise)
+}
+
+/// Whether the wait that has begun at `since` is over, for a key with this longest window.
+fn has_waited(since: SlotTime, window_ms: u64, now: SlotTime) -> bool {
+    // A permit that was leased without a reserve can be spent until its bucket ends.
+    let wait_ms = window_ms + window_ms.div_ceil(BUCKETS_PER_WINDOW);
+    now.ms_since(since) > wait_ms
 }
 
 /// The smallest allowance of the key's windows.

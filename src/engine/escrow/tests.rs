@@ -11,13 +11,14 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::report::ReportOutcome;
 use ratelimit_core::types::{Position, Slot, SlotSet, SlotTime};
+use strum::VariantArray as _;
 
 use super::{Claim, Claims, Reserves, TermsByPolicy};
 use crate::state::clock_stamp;
 use crate::storage::memory::MemoryStore;
 use crate::storage::store::Store as _;
 use crate::test_util::{evict_all, open_on};
-use crate::{CheckMode, Engine, OnEvicted, clock, receive_reports};
+use crate::{CheckMode, Engine, MemoryMiss, OnEvicted, clock, receive_reports};
 
 /// Each allowance is 2.
 const POLICIES: &str = r#"
@@ -308,5 +309,45 @@ fn the_lost_reports_of_one_policy_close_only_their_slot_for_only_that_policy() {
     assert!(is_from_memory(&engine, "api", "spared"));
     for key in &keys[..100] {
         assert!(is_from_memory(&engine, "brief", key));
+    }
+}
+
+/// The reasons that deciding `request` has counted.
+fn misses(engine: &Engine, request: CheckRequest<'_>) -> Vec<MemoryMiss> {
+    let policies = engine.policies().current();
+    let name = request.target.policy.name().to_owned();
+    let counters = &policies.named(&name).unwrap().counters;
+    let before = counters.snapshot(&name).memory_misses;
+    drop(decide(engine, request));
+    let after = counters.snapshot(&name).memory_misses;
+    let mut misses = MemoryMiss::VARIANTS.to_vec();
+    misses.retain(|&miss| after[miss as usize] > before[miss as usize]);
+    misses
+}
+
+#[test]
+fn a_check_that_is_not_answered_from_memory_counts_under_its_reason() {
+    let engine = ready_engine();
+    set_override(&engine, "quota", KeyOverride::tier("metered"));
+    let refundable = |policy| CheckRequest {
+        needs_receipt: true,
+        ..CheckRequest::named(policy, "spent", 14)
+    };
+    let api = |key, cost| CheckRequest::named("api", key, cost);
+    assert!(misses(&engine, refundable("exact")).is_empty());
+    assert!(misses(&engine, api("busy", 2)).is_empty());
+
+    for (request, expected) in [
+        (refundable("api"), MemoryMiss::NeedsReceipt),
+        (api("spent", 1), MemoryMiss::NearLimit),
+        (api("busy", 1), MemoryMiss::AllowanceUsed),
+        (api("large", 3), MemoryMiss::Cost),
+        (api("quota", 1), MemoryMiss::LimitType),
+        (
+            CheckRequest::named("bounded", "new", 1),
+            MemoryMiss::UnknownUsage,
+        ),
+    ] {
+        assert_eq!(misses(&engine, request), [expected]);
     }
 }

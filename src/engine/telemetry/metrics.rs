@@ -29,6 +29,39 @@ impl DegradedReason {
     }
 }
 
+/// Why a node has not answered a check from memory, although its policy has a tolerance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub enum MemoryMiss {
+    /// The check can be refunded, or is a part of an atomic check that has gone to the owners.
+    NeedsReceipt,
+    /// The key has a limit other than a sliding window, or a longer window than the policy.
+    LimitType,
+    /// The cost is zero, or more than a whole allowance.
+    Cost,
+    /// This node is no replica of the key, or its only one.
+    NoReplica,
+    /// No survey has confirmed this node's claim.
+    Unconfirmed,
+    /// The window after that survey is not over.
+    Waiting,
+    CutOff,
+    /// The copy cannot tell the key's usage.
+    UnknownUsage,
+    /// The copy has no room for the cost, or the key is paused.
+    NearLimit,
+    AllowanceUsed,
+    /// The ledger has no room for the key.
+    Unreported,
+}
+
+impl MemoryMiss {
+    /// The value of the metric label.
+    pub fn as_str(self) -> &'static str {
+        self.into()
+    }
+}
+
 /// The checks of one policy that this node has answered. Forwarded checks are counted by the node
 /// that decides them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -37,6 +70,8 @@ pub struct PolicyMetrics {
     pub allowed: u64,
     /// The part of `allowed` that this node has granted from memory, under a tolerance.
     pub from_memory: u64,
+    /// In the order of [`MemoryMiss::VARIANTS`].
+    pub memory_misses: [u64; MemoryMiss::VARIANTS.len()],
     pub denied: u64,
     /// The part of `denied` whose keys are blocked.
     pub blocked: u64,
@@ -140,6 +175,9 @@ impl EngineCounters {
 pub(crate) struct PolicyCounters {
     allowed: AtomicU64,
     from_memory: AtomicU64,
+    /// Indexed by [`MemoryMiss`].
+    memory_misses: [AtomicU64; MemoryMiss::VARIANTS.len()],
+    unsuitable_in_a_row: AtomicU64,
     denied: AtomicU64,
     blocked: AtomicU64,
     shadow_denied: AtomicU64,
@@ -162,6 +200,7 @@ impl PolicyCounters {
             policy: policy.to_owned(),
             allowed: load(&self.allowed),
             from_memory: load(&self.from_memory),
+            memory_misses: self.memory_misses.each_ref().map(load),
             denied: load(&self.denied) + blocked,
             blocked,
             shadow_denied: load(&self.shadow_denied),
@@ -180,6 +219,24 @@ impl PolicyCounters {
 
     pub(crate) fn record_from_memory(&self) {
         self.from_memory.fetch_add(1, Ordering::Relaxed);
+        self.unsuitable_in_a_row.store(0, Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_memory_miss(&self, miss: MemoryMiss) {
+        self.memory_misses[miss as usize].fetch_add(1, Ordering::Relaxed);
+        match miss {
+            MemoryMiss::NeedsReceipt | MemoryMiss::LimitType | MemoryMiss::Cost => {
+                self.unsuitable_in_a_row.fetch_add(1, Ordering::Relaxed);
+            }
+            // This node has not looked at the key.
+            MemoryMiss::NoReplica => {}
+            _ => self.unsuitable_in_a_row.store(0, Ordering::Relaxed),
+        }
+    }
+
+    /// How many of the latest checks were of a kind that is never answered from memory.
+    pub(crate) fn unsuitable_in_a_row(&self) -> u64 {
+        self.unsuitable_in_a_row.load(Ordering::Relaxed)
     }
 
     pub(crate) fn record_block_started(&self) {

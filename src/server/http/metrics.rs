@@ -20,7 +20,7 @@ use ratelimit_core::protocol::replicas::RingReplicas;
 use ratelimit_core::protocol::vitals::{Bottleneck, NodeVitals};
 use ratelimit_core::runtime::containment::contained_panics;
 use ratelimit_core::telemetry::{BUCKET_BOUNDS_US, HistogramSnapshot};
-use ratelimit_engine::{DegradedReason, PolicyMetrics, WaitMetrics};
+use ratelimit_engine::{DegradedReason, MemoryMiss, PolicyMetrics, WaitMetrics};
 use strum::VariantArray;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
@@ -190,6 +190,8 @@ fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetr
         "Checks decided by this node, by policy and outcome. The outcome `shadow_denied` is a check that was allowed, but that a shadow limit or shadow mode would have denied. Forwarded checks are counted by their owner. An allowed check is counted even if its commit then fails. Inline policies share the label `(inline)`.")?;
     out.counters("ratelimit_checks_from_memory", from_memory,
         "The allowed checks that this node has answered from its own copy, because their policy has a tolerance.")?;
+    out.counters("ratelimit_checks_not_from_memory", by_policy(node, "reason", memory_misses),
+        "Times that this node could not answer a check from its own copy, although its policy has a tolerance, by policy and reason. A check counts again when it is forwarded or retried. A policy appears with its first such check.")?;
     out.counters("ratelimit_denials", by_policy(node, "reason", denial_reasons),
         "Rejected checks, by policy and reason: over the limit, blocked, or an outage with on_failure = deny, which callers see as an error.")?;
     out.counters("ratelimit_degraded_answers", by_policy(node, "outcome", degraded_outcomes),
@@ -245,6 +247,13 @@ const fn key_changes(policy: &PolicyMetrics) -> [(&'static str, u64); 3] {
         ("delete_override", policy.overrides_deleted),
         ("set_usage", policy.usages_set),
     ]
+}
+
+/// Empty for most policies, which have no tolerance.
+fn memory_misses(policy: &PolicyMetrics) -> impl Iterator<Item = (&'static str, u64)> + use<> {
+    let has_any = policy.memory_misses.iter().any(|&count| count > 0);
+    let reasons = MemoryMiss::VARIANTS.iter().map(|miss| miss.as_str());
+    reasons.zip(policy.memory_misses).filter(move |_| has_any)
 }
 
 fn denial_reasons(policy: &PolicyMetrics) -> impl Iterator<Item = (&'static str, u64)> + use<> {

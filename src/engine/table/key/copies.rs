@@ -11,6 +11,7 @@ use super::locked::LockedKey;
 use super::quarantine::QuarantineLeft;
 use super::{conversion, outcomes};
 use crate::table::query::StampedVerdict;
+use crate::telemetry::metrics::MemoryMiss;
 
 /// A grant that the copy has room for.
 #[derive(Debug)]
@@ -22,36 +23,41 @@ pub(crate) struct CopyGrant {
 /// Returns the grant of the query's cost, if that fits beside the permits that are `missing` from a
 /// copy at the given position. Changes nothing.
 ///
-/// Returns `None` for whatever only the key's owner can decide, which includes every denial.
+/// Fails for whatever only the key's owner can decide, which includes every denial.
 pub(crate) fn check_copy(
     key: &LockedKey<'_>,
     missing: impl FnOnce(Position) -> u64,
-) -> Option<CopyGrant> {
+) -> Result<CopyGrant, MemoryMiss> {
     // A key that may have been evicted is not known to be empty.
-    let found = key.find().ok()?;
+    let found = key.find().map_err(|_| MemoryMiss::UnknownUsage)?;
     let query = key.query;
     if found.is_none() && !query.budget.is_unbounded(query.policy.max_keys) {
-        return None;
+        return Err(MemoryMiss::UnknownUsage);
     }
 
     let effective = EffectiveLimits::of(key, found);
     let limits = effective.limits();
-    let is_paused = key.layers(found).pause_ms(key.now) > 0;
-    if !limits.is_windows_only() || is_paused || key.state(found).has_quota() {
-        return None;
+    if !limits.is_windows_only() || key.state(found).has_quota() {
+        return Err(MemoryMiss::LimitType);
+    }
+    if key.layers(found).pause_ms(key.now) > 0 {
+        return Err(MemoryMiss::NearLimit);
     }
     let may_be_quarantined = !key.stripe.quarantine().is_empty();
     if may_be_quarantined && QuarantineLeft::of(key, found, limits, &effective.context).is_active()
     {
-        return None;
+        return Err(MemoryMiss::UnknownUsage);
     }
 
     let position = key.stripe.slots().position(query.id.slot());
     let permits = missing(position).saturating_add(query.cost);
     let state = conversion::converted_state(key, found, &effective);
-    let peeked = state.peek(limits, permits, effective.context).ok()?;
-    let verdict = peeked.granted.then(|| as_if_counted(peeked, permits))?;
-    Some(CopyGrant {
+    let peeked = state.peek(limits, permits, effective.context);
+    let Some(peeked) = peeked.ok().filter(|peeked| peeked.granted) else {
+        return Err(MemoryMiss::NearLimit);
+    };
+    let verdict = as_if_counted(peeked, permits);
+    Ok(CopyGrant {
         decided: outcomes::decided(key, verdict, limits, None),
         limits: limits.clone(),
     })
