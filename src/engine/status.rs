@@ -124,6 +124,7 @@ pub fn node_status(engine: &Engine, cluster: ClusterFields) -> NodeStatus {
                 now,
             ),
             exposed_policies: exposed.into_iter().collect(),
+            tolerance_obstacles: engine.escrow().obstacles(&policies),
         },
     }
 }

@@ -17,7 +17,7 @@ pub use ratelimit_core::protocol::admin::{
     NodeActivity, NodeCommand, NodeDenials, NodeLoad, NodeNotices, NodeState, NodeStatus, OwnerRun,
     PolicyActivity, PolicyFileState, PolicySummary, PolicyTag, PolicyVersion, RecentChecks,
     ReservationInspection, RingNode, RingStatus, SettingDigest, SlotOwner, StorageHealth,
-    TierSummary,
+    TierSummary, ToleranceObstacle,
 };
 pub use ratelimit_core::protocol::member_status::{
     MemberStatus, OwnerEligibility, ReplicaEligibility, UnfitReason,

@@ -75,6 +75,12 @@ impl Confirmed {
         (promised == terms).then(|| confirmed_at.max(promised_at))
     }
 
+    /// The claimed slot whose wait ends first.
+    pub(super) fn earliest_slot(&self) -> Option<Slot> {
+        let since = |&slot: &Slot| self.slots[slot].unwrap_or(SlotTime::NEVER);
+        self.claimed.iter().min_by_key(since)
+    }
+
     #[inline]
     pub(super) fn is_connected(&self, slot: Slot, now: SlotTime) -> bool {
         self.connected.contains(slot) && now < self.connected_until

@@ -18,11 +18,13 @@ mod terms;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use ratelimit_core::policy::{BUCKETS_PER_WINDOW, Tolerance};
+use ratelimit_core::protocol::admin::ToleranceObstacle;
 use ratelimit_core::protocol::client::CheckRequest;
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::SlotTime;
@@ -34,6 +36,7 @@ pub use self::ledger::{DueReport, Ledger, ReportId};
 use self::ledger::{LockedLedger, NewGrant};
 pub use self::reserves::Reserves;
 pub use self::terms::TermsByPolicy;
+use crate::policy::registry::PolicySnapshot;
 use crate::policy::terms::Terms;
 use crate::request::check::{ResolvedCheck, from_verdict};
 use crate::response::{CheckMode, PendingDecision};
@@ -46,6 +49,12 @@ use crate::telemetry::metrics::MemoryMiss;
 /// The longest that a grant waits to be reported. At a light load, the commits of the reports are most
 /// of a cluster's work, so they are sent sooner only if they are [urgent](Ledger::is_urgent).
 pub const MAX_REPORT_DELAY_MS: u64 = 100;
+
+/// A status names at most so many policies whose tolerance has no effect.
+const MAX_OBSTACLES: usize = 32;
+
+/// After so many checks in a row that need their owner, a tolerance counts as having no effect.
+const MAX_UNSUITABLE_CHECKS: u64 = 100;
 
 /// One node's part in the escrows of all keys.
 #[derive(Debug)]
@@ -83,6 +92,35 @@ impl Escrow {
     /// The checks that have been granted from memory since the process started.
     pub(crate) fn grants(&self) -> u64 {
         self.ledger.grants()
+    }
+
+    /// The policies whose tolerance has no effect on this node, for its status.
+    pub(crate) fn obstacles(
+        &self,
+        policies: &PolicySnapshot,
+    ) -> BTreeMap<String, ToleranceObstacle> {
+        let confirmed = self.confirmed.load();
+        let slot = confirmed.earliest_slot();
+        let now = self.states.now();
+        let tolerant = policies.all().filter(|it| it.policy.tolerance.is_some());
+        let obstacles = tolerant.filter_map(|active| {
+            let obstacle = match (active.terms, slot) {
+                (None, _) => ToleranceObstacle::Suspended,
+                (Some(_), None) => ToleranceObstacle::NoReplicas,
+                (Some(terms), Some(slot)) => match confirmed.since(slot, &active.name, terms) {
+                    None => ToleranceObstacle::Unconfirmed,
+                    Some(since) if !has_waited(since, terms.window_ms, now) => {
+                        ToleranceObstacle::Waiting
+                    }
+                    Some(_) if active.counters.unsuitable_in_a_row() >= MAX_UNSUITABLE_CHECKS => {
+                        ToleranceObstacle::UnsuitableChecks
+                    }
+                    Some(_) => return None,
+                },
+            };
+            Some((active.name.clone(), obstacle))
+        });
+        obstacles.take(MAX_OBSTACLES).collect()
     }
 
     /// What this node may be answering from memory.
@@ -224,8 +262,8 @@ impl Escrow {
     }
 }
 
-fn require(condition: bool, otherwise: MemoryMiss) -> Result<(), MemoryMiss> {
-    condition.then_some(()).ok_or(otherwise)
+const fn require(condition: bool, otherwise: MemoryMiss) -> Result<(), MemoryMiss> {
+    if condition { Ok(()) } else { Err(otherwise) }
 }
 
 /// Whether the wait that has begun at `since` is over, for a key with this longest window.

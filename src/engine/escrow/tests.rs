@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use ratelimit_config::PolicyFile;
 use ratelimit_core::policy::{DenialCause, KeyOverride};
+use ratelimit_core::protocol::admin::ToleranceObstacle;
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, RequestBody, ResponseBody, WireDecision,
 };
@@ -13,7 +14,7 @@ use ratelimit_core::protocol::report::ReportOutcome;
 use ratelimit_core::types::{Position, Slot, SlotSet, SlotTime};
 use strum::VariantArray as _;
 
-use super::{Claim, Claims, Reserves, TermsByPolicy};
+use super::{Claim, Claims, MAX_UNSUITABLE_CHECKS, Reserves, TermsByPolicy};
 use crate::state::clock_stamp;
 use crate::storage::memory::MemoryStore;
 use crate::storage::store::Store as _;
@@ -350,4 +351,48 @@ fn a_check_that_is_not_answered_from_memory_counts_under_its_reason() {
     ] {
         assert_eq!(misses(&engine, request), [expected]);
     }
+}
+
+fn obstacle(engine: &Engine) -> Option<ToleranceObstacle> {
+    let obstacles = engine.status().notices.tolerance_obstacles;
+    assert!(!obstacles.contains_key("exact"));
+    obstacles.get("api").copied()
+}
+
+#[test]
+fn the_status_and_the_metric_follow_a_claim_until_its_wait_is_over() {
+    let engine = ready_engine();
+    let escrow = engine.escrow();
+    let claim = escrow.claim();
+    let assert_reasons = |expected, miss: MemoryMiss| {
+        assert_eq!(obstacle(&engine), expected);
+        assert_eq!(misses(&engine, CheckRequest::named("api", "k", 1)), [miss]);
+    };
+
+    escrow.change_claims(|claims| claims.set_claim(Claim::default()));
+    assert_reasons(Some(ToleranceObstacle::NoReplicas), MemoryMiss::NoReplica);
+    escrow.change_claims(|claims| claims.set_claim(claim));
+    assert_reasons(
+        Some(ToleranceObstacle::Unconfirmed),
+        MemoryMiss::Unconfirmed,
+    );
+    escrow.change_claims(|claims| claims.on_survey(&[], engine.now()));
+    assert_reasons(Some(ToleranceObstacle::Waiting), MemoryMiss::Waiting);
+}
+
+#[test]
+fn the_status_says_when_all_recent_checks_have_needed_their_owner() {
+    let engine = ready_engine();
+    for _ in 0..MAX_UNSUITABLE_CHECKS {
+        assert_eq!(obstacle(&engine), None);
+        let part = CheckRequest {
+            needs_receipt: true,
+            ..CheckRequest::named("api", "atomic", 1)
+        };
+        drop(decide(&engine, part));
+    }
+    assert_eq!(obstacle(&engine), Some(ToleranceObstacle::UnsuitableChecks));
+
+    assert!(is_from_memory(&engine, "api", "alone"));
+    assert_eq!(obstacle(&engine), None);
 }

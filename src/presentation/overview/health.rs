@@ -22,6 +22,7 @@ use super::redundancy::{TWO_COPIES, abbreviate};
 use super::report::NodeReport;
 use super::slowness::{explains_its_links, explains_lag, measured_causes};
 use super::snapshot::{ClusterSnapshot, NodeSummary};
+use super::tolerances::tolerance_notices;
 use super::upgrade::upgrade_notice;
 use super::warnings::{different_clusters, policy_mismatches, unreached_newcomer};
 
@@ -207,6 +208,7 @@ impl Health {
         warnings.extend(exposure_notice(cluster, visibility));
         warnings.extend(stranger_notices(cluster));
         warnings.extend(unmatched_domains_notice(cluster, visibility));
+        warnings.extend(tolerance_notices(cluster, visibility));
         warnings.extend(unfitness_notice(cluster));
         // An upgrade is no fault, so it changes neither the state nor any exit code.
         warnings.extend(upgrade_notice(cluster));

@@ -36,6 +36,7 @@ mod slowness;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod tolerances;
 mod upgrade;
 mod warnings;
 

@@ -35,7 +35,7 @@ pub use self::ring::{
 };
 pub use self::status::{
     ClockHealth, DiskSpace, DurabilityCounts, NodeNotices, NodeStatus, PolicyFileState,
-    StorageHealth,
+    StorageHealth, ToleranceObstacle,
 };
 pub use self::traffic::{
     ActivitySample, CheckCounts, DeniedKey, DomainActivity, HotKey, HotKeys, LatencyBucket,

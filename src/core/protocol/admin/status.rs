@@ -152,6 +152,8 @@ pub struct NodeNotices {
     /// The policies without a `secret_keys` setting that had stored the text of some keys when those
     /// turned out to be credentials. Earlier logs and backups may have that text.
     pub exposed_policies: Vec<String>,
+    /// The first policies by name whose tolerance has no effect on this node, and why.
+    pub tolerance_obstacles: BTreeMap<String, ToleranceObstacle>,
 }
 extensible!(NodeNotices);
 
@@ -159,6 +161,25 @@ impl NodeNotices {
     fn is_empty(&self) -> bool {
         *self == Self::default()
     }
+}
+
+/// Why a node answers no checks from memory under a policy that has a tolerance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ToleranceObstacle {
+    /// The policy has a limit on trial, or is in shadow mode.
+    Suspended,
+    /// The node shares no slot with other replicas.
+    NoReplicas,
+    /// Not every member has confirmed the tolerance to this node.
+    Unconfirmed,
+    /// They have, less than the policy's longest window ago.
+    Waiting,
+    /// All of the latest checks were of a kind that needs the key's owner.
+    UnsuitableChecks,
+    /// A value that a newer release has added.
+    #[serde(other)]
+    Unknown,
 }
 
 impl NodeStatus {

@@ -7,7 +7,7 @@ use crate::policy::{
 };
 use crate::protocol::admin::{
     AdminRequest, AdminResponse, ClockHealth, FailureReason, HandOffStep, NodeState,
-    PolicyFileState, StorageHealth,
+    PolicyFileState, StorageHealth, ToleranceObstacle,
 };
 use crate::protocol::client::{CheckRequest, Namespace, Request, Response};
 use crate::protocol::error::WireError;
@@ -44,6 +44,7 @@ fn messages_match_their_golden_vectors() {
         .check::<OnFailure>("admin/on-failure")
         .check::<PolicyFileState>("admin/policy-file-state")
         .check::<StorageHealth>("admin/storage-health")
+        .check::<ToleranceObstacle>("admin/tolerance-obstacle")
         .check::<MemberStatus>("admin/member-status")
         .check::<PeerHello>("peer/hello")
         .check::<PeerHelloResponse>("peer/hello-response")
