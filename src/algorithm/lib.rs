@@ -50,6 +50,7 @@
 //!   limit, each with its guarantee.
 //! - [`overrides`]: a key's own limits, and its blocks.
 //! - [`reservation`]: permits that are counted up front and settled later.
+//! - [`margin`]: what a quota stores in advance, so that its grants need not wait for the disk.
 //! - [`Quarantine`]: how long a key gets no grants after its counts were lost.
 //! - [`SlotClock`]: the time base, which never runs ahead of real time.
 
@@ -66,6 +67,7 @@ mod context;
 mod counters;
 mod key_state;
 mod lease;
+pub mod margin;
 mod overrides;
 mod quarantine;
 pub mod reservation;

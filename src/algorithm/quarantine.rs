@@ -73,6 +73,16 @@ impl Quarantine {
         }
     }
 
+    /// The same, in a slot that may have an `earlier` quarantine.
+    ///
+    /// A [margin](crate::margin) tells losses apart by their times. So this one is dated later than the
+    /// previous one, even if the slot's clock has gone back.
+    pub fn after_power_loss_since(earlier: Option<Self>, at: SlotTime) -> Self {
+        let previous = earlier.and_then(|it| it.power_lost_at);
+        let loss = Self::after_power_loss(previous.map_or(at, |it| at.max(it.plus_ms(1))));
+        earlier.map_or(loss, |earlier| earlier.merge(loss))
+    }
+
     /// The loss of all changes since a backup. The overrides may be out of date, but the operator
     /// knows that, so there is no alert.
     pub const fn after_restore(since: SlotTime) -> Self {
@@ -108,7 +118,7 @@ impl Quarantine {
         self
     }
 
-    /// When the loss can be forgotten.
+    /// When the quarantine is over for every limit. Margins still need [`Self::power_lost_at`] then.
     pub fn expires_at(self) -> SlotTime {
         if self.overrides_lost {
             return SlotTime::NEVER;
@@ -123,7 +133,7 @@ impl Quarantine {
     /// The time left, or 0, until all unsynced grants of `limit` that a power loss may have taken
     /// would have lapsed. No reservation among them has a longer time to live than `ttl_ms`.
     ///
-    /// The grants of a quota, or of a window or a refill of more than a minute, were synced. But a
+    /// A quota has its margin, and the grants of a longer window or refill were synced. But a
     /// bucket keeps its counter when its burst changes: `10/min burst 11` may have been `burst 10`.
     pub fn left_after_power_loss(self, limit: Limit, ttl_ms: u64, now: SlotTime) -> u64 {
         let Some(loss) = self.unsynced_loss() else {

@@ -147,6 +147,8 @@ pub struct LimitUsage {
     pub used: u64,
     /// The permits that a tolerance keeps unused.
     pub reserve: u64,
+    /// The part of `used` that power losses have added, as [margins](crate::margin).
+    pub margin_charged: u64,
     /// Milliseconds until everything counted under the limit has expired.
     pub reset_after_ms: u64,
     /// For a calendar quota, the Unix time at which the current period ends.
@@ -164,6 +166,7 @@ impl From<LimitUsage> for WireUsage {
             reset_after_ms: to_real_ms(usage.limit.kind(), usage.reset_after_ms),
             resets_at_ms: usage.resets_at_ms,
             definition: usage.limit,
+            margin_charged: usage.margin_charged,
         }
     }
 }

@@ -46,6 +46,7 @@ use crate::state::disk_space::DiskSpaceMonitor;
 use crate::state::quarantine::{self, QuarantineManager};
 use crate::state::quorum::{CommitQuorum, NoReplicas};
 use crate::state::state_store::StateStore;
+use crate::state::synced_commits::SyncedOnQuorum;
 use crate::state::version_gate::VersionGate;
 use crate::state::wal_source::WalSource;
 use crate::storage::committer::Committer;
@@ -124,6 +125,12 @@ impl Engine {
         states
             .table()
             .set_wall_clock(Arc::<WallClockMonitor>::clone(&wall_clock));
+
+        // Such a node answers a power loss with a full quarantine, which leaves no mark for margins.
+        if options.after_power_loss != AfterPowerLoss::Quarantine {
+            let synced = SyncedOnQuorum::new(&states, &quorum);
+            states.table().set_synced_commits(Box::new(synced));
+        }
 
         let load = Arc::new(LoadMeter::default());
         let checker = Checker::new(&states, &quorum, &counters, &load);

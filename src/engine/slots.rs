@@ -10,7 +10,7 @@ use ratelimit_algorithm::Quarantine;
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::CommitEvent;
 use ratelimit_core::types::{
-    ClusterVersion, Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId,
+    Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId,
 };
 
 use crate::request::wait_queues::WaitQueues;
@@ -218,7 +218,7 @@ impl SlotManager {
             }
             SlotSource::LostExcept(rows) => Some(with_quarantine(slot, rows, clock)),
         };
-        if is_truncated && self.versions.active() >= ClusterVersion::V2 {
+        if is_truncated && self.versions.records_power_losses() {
             match &mut rows {
                 Some(rows) => add_power_loss(slot, rows, clock),
                 None => {
@@ -486,13 +486,13 @@ fn with_quarantine(slot: Slot, rows: Vec<Row>, lost_at: SlotTime) -> Vec<Row> {
 /// Records a power loss in the rows of a slot, beside any quarantine that it has.
 fn add_power_loss(slot: Slot, rows: &mut Vec<Row>, at: SlotTime) {
     let id = StateId::first_in_slot(slot);
-    let loss = Quarantine::after_power_loss(at);
+    let after = |earlier| quarantine_row(id, Quarantine::after_power_loss_since(earlier, at));
     match rows.iter_mut().find(|(other, _)| *other == id) {
-        None => rows.insert(0, (id, quarantine_row(id, loss))),
+        None => rows.insert(0, (id, after(None))),
         Some((_, row)) => {
             // A row that cannot be decoded stays, and fails the installation.
             if let Some(earlier) = decode_row(id, row).ok().and_then(|row| row.quarantine) {
-                *row = quarantine_row(id, earlier.merge(loss));
+                *row = after(Some(earlier));
             }
         }
     }

@@ -16,7 +16,7 @@ use crate::scenarios::availability::{self, NodeFailure};
 use crate::scenarios::flood::{self, Circumstance};
 use crate::scenarios::sickness::{self, Degree, Sickness, Spread};
 use crate::scenarios::{
-    atomic_waiters, backup, catch_up, check_cost, control_plane, forming, large_cluster,
+    atomic_waiters, backup, catch_up, check_cost, control_plane, forming, large_cluster, margins,
     new_policy, policy_files, rolling_restart, scaling, upgrade, waiters, zones,
 };
 use crate::scripts::Script;
@@ -101,6 +101,8 @@ enum Scenario {
     SixtyNodes,
     /// One client routes checks to 256 stub nodes
     LargeCluster,
+    /// Plans whose grants are acknowledged before they are synced, amid blackouts and random faults
+    Margins,
     /// 1,000 waiters for each type of limit
     Waiters,
     /// The same, while their keys' owners fail
@@ -291,6 +293,7 @@ impl Plan {
             Scenario::FlatCost => scaling::flat_cost(),
             Scenario::SixtyNodes => scaling::sixty_nodes(),
             Scenario::LargeCluster => large_cluster::run(),
+            Scenario::Margins => margins::run(self.replicas.unwrap_or(3)),
             Scenario::Waiters => waiters::in_order(),
             Scenario::WaitersWithFailovers => waiters::with_failovers(),
             Scenario::EvenlySpacedWaiters => waiters::evenly_spaced(),

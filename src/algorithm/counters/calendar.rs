@@ -124,6 +124,23 @@ impl CalendarQuota {
         self.current.end_ms == other.current.end_ms && self.current.used > other.current.used
     }
 
+    /// The end of the period in which a grant has just been counted. `None` if it has counted in two.
+    pub(crate) fn only_period_end_ms(&self) -> Option<u64> {
+        self.previous.is_none().then_some(self.current.end_ms)
+    }
+
+    /// Adds grants that were lost to the stored period, and returns the start of that period.
+    pub(crate) fn add_lost_grants(&mut self, permits: u64) -> u64 {
+        self.current.used = self.current.used.saturating_add(permits);
+        self.current.start_ms
+    }
+
+    /// Whether the period that starts at `start_ms` still counts.
+    pub(crate) fn has_period(&self, start_ms: u64, context: &LimitContext<'_>) -> bool {
+        let mut periods = self.advanced(context).periods();
+        periods.any(|period| period.start_ms == start_ms)
+    }
+
     /// Replaces the usage. If that replaces any grants, the new number stands for them.
     pub(crate) fn set_used(&mut self, used: u64, context: &LimitContext<'_>) {
         let replaces_grants = self.has_grants() && self.used(context) > 0;

@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! state   = windows | 0 (1), then an extended state in postcard's encoding
+//!                   | 128 (1), then the same, and its margins in postcard's encoding
 //! windows = limit count (1), then for each limit:
 //!             window_ms (varint) bucket_ms (varint) bucket count (varint),
 //!             then for each bucket: start_ms / bucket_ms (varint) permits (varint)
@@ -27,6 +28,9 @@ use crate::counters::window::{Bucket, WindowSpec};
 /// Maximum number of buckets per limit.
 const MAX_BUCKETS: u64 = 255;
 
+/// Begins a state that has margins, which needs cluster version 3.
+const WITH_MARGINS: u8 = 128;
+
 /// How a delta was written. Its bytes do not say so, and its reader must be told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeltaFormat {
@@ -43,6 +47,11 @@ pub fn put_state(out: &mut Vec<u8>, state: &KeyState) {
     match state.0.form() {
         Form::Compact(counts) if !state.0.is_new() => {
             put_windows(out, counts, state.0.windows(), SlotTime::ZERO);
+        }
+        Form::Extended(extended) if extended.has_margins() => {
+            out.push(WITH_MARGINS);
+            extended.encode(out);
+            extended.encode_margins(out);
         }
         _ => {
             out.push(0);
@@ -98,6 +107,7 @@ fn put_windows(
 pub fn read_state(reader: &mut ByteReader<'_>) -> Result<KeyState, MalformedBytes> {
     match reader.u8()? {
         0 => ExtendedState::decode(reader).map(KeyState::from_extended),
+        WITH_MARGINS => ExtendedState::decode_with_margins(reader).map(KeyState::from_extended),
         limit_count => read_windows(limit_count.into(), reader),
     }
 }

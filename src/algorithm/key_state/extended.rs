@@ -12,15 +12,17 @@
 //!
 //! # Deltas
 //!
-//! A state is committed whole, except that a key with an override can commit its grants as a
-//! *delta*: a state with nothing but counters, whose sliding windows have only the buckets that
-//! changed. A delta neither contains an override nor removes one, and it never lowers a count.
+//! A state is committed whole, except that a key with an override or a margin can commit its grants
+//! as a *delta*: a state with nothing but counters, whose sliding windows have only the buckets that
+//! changed. A delta leaves everything else as it is, and it never lowers a count.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
 
 use ratelimit_core::policy::{Limit, Limits, MAX_LIMITS};
-use ratelimit_core::types::{ByteReader, Epoch, GrantedPermits, MalformedBytes, SlotTime};
+use ratelimit_core::types::{
+    ByteReader, Epoch, GrantedPermits, MalformedBytes, SlotTime, SplitMix64,
+};
 use serde::{Deserialize, Serialize};
 
 use super::key_name::KeyName;
@@ -31,6 +33,7 @@ use crate::counters::Counter;
 use crate::counters::any_counter::{AnyCounter, CounterSpec};
 use crate::counters::inheritance::{Dating, LimitChange};
 use crate::counters::window::{Bucket, SlidingWindow};
+use crate::margin::{CountedGrant, Coverage, Margin, Margins, SyncStatus};
 use crate::overrides::layers::Layers;
 use crate::verdict::{CostAboveLimit, LimitUsage, Verdict};
 
@@ -44,7 +47,7 @@ pub(super) struct ExtendedState {
     /// One per limit. They stay as they are while the key is unlimited or blocked.
     counters: Box<[AnyCounter]>,
     name: Option<Box<KeyName>>,
-    /// `None` unless the key has a retired counter, a layer or an exemption.
+    /// `None` unless the key has a retired counter, a layer, an exemption or a margin.
     extras: Option<Box<Extras>>,
 }
 
@@ -55,14 +58,18 @@ struct Extras {
     /// They may all have expired.
     layers: Option<Box<Layers>>,
     exemptions: Vec<Exemption>,
+    margins: Option<Box<Margins>>,
     /// The counter of the epoch in which this node last committed the whole state.
     committed_in: Option<u64>,
 }
 
 impl Extras {
-    /// Ignores `committed_in`, which matters only while there is an override.
+    /// Ignores `committed_in`, which matters only while there is an override or a margin.
     const fn is_empty(&self) -> bool {
-        self.retired.is_empty() && self.layers.is_none() && self.exemptions.is_empty()
+        self.retired.is_empty()
+            && self.layers.is_none()
+            && self.exemptions.is_empty()
+            && self.margins.is_none()
     }
 
     fn expires_at(&self) -> SlotTime {
@@ -82,6 +89,7 @@ impl Extras {
             + counters.map(AnyCounter::heap_bytes).sum::<usize>()
             + self.layers.as_deref().map_or(0, Layers::heap_bytes)
             + self.exemptions.capacity() * size_of::<Exemption>()
+            + self.margins.as_deref().map_or(0, Margins::heap_bytes)
     }
 }
 
@@ -177,6 +185,7 @@ impl ExtendedState {
             retired.sort_by_key(|old| Reverse(old.until));
             retired.truncate(context.retired_capacity.max_counters());
         });
+        self.end_margin();
         self.record_bursts(limits);
     }
 
@@ -204,6 +213,7 @@ impl ExtendedState {
                 *counter = same.clone();
             }
         }
+        self.end_margin();
     }
 
     /// The counters with which `limits` start, if the key has them `beside` any others.
@@ -329,6 +339,7 @@ impl ExtendedState {
             limit,
             used: counter.get().used(context),
             reserve: 0,
+            margin_charged: self.margin_charged(counter, context),
             reset_after_ms: counter.get().reset_after_ms(context),
             resets_at_ms: counter.get().resets_at_ms(context),
         };
@@ -433,6 +444,7 @@ impl ExtendedState {
         self.counters = Box::default();
         self.change_extras(|extras| {
             extras.retired.clear();
+            extras.margins = None;
             if let Some(layers) = &mut extras.layers {
                 layers.lift_denial_block();
             }
@@ -441,6 +453,7 @@ impl ExtendedState {
 
     pub(super) fn set_used(&mut self, values: &[Option<u64>], context: &LimitContext<'_>) {
         let used_before = self.max_used(context);
+        self.change_extras(|extras| extras.margins = None);
         for (counter, &value) in self.counters.iter_mut().zip(values) {
             let Some(used) = value else {
                 continue;
@@ -505,6 +518,88 @@ impl ExtendedState {
         self.exemptions().first().map(|exemption| exemption.at)
     }
 
+    // Margins
+
+    pub(super) fn cover_grant(
+        &mut self,
+        grant: &CountedGrant,
+        status_of: impl FnOnce(u64) -> SyncStatus,
+    ) -> Coverage {
+        let scope = self.margin_scope(grant);
+        let margin = self.margins_mut().and_then(|it| it.current.as_mut());
+        let coverage = match (margin, scope) {
+            (None, None) => Some(Coverage::Uncovered),
+            (Some(margin), Some(scope)) => margin.cover(grant, scope, status_of),
+            (None, Some(_)) | (Some(_), None) => None,
+        };
+        coverage.unwrap_or_else(|| {
+            self.set_margin(scope.map(|scope| Margin::new(grant, scope)));
+            Coverage::MarginChanged
+        })
+    }
+
+    /// A hash of the tenure and the periods in which `grant` was counted. `None` if the key can have
+    /// no margin now.
+    fn margin_scope(&self, grant: &CountedGrant) -> Option<u64> {
+        let mut scope = (grant.margin > 0).then_some(u64::from(grant.tenure))?;
+        // A grant counts in a retired quota too, and no margin is charged to that.
+        let mut retired = self.retired().iter();
+        if retired.any(|old| matches!(old.counter, AnyCounter::Calendar(_))) {
+            return None;
+        }
+        for counter in &self.counters {
+            if let AnyCounter::Calendar(quota) = counter {
+                scope = SplitMix64::new(scope).next() ^ quota.only_period_end_ms()?;
+            }
+        }
+        Some(scope)
+    }
+
+    pub(super) fn charge_margin(&mut self, last_loss: SlotTime) -> bool {
+        let quotas = self
+            .counters
+            .iter_mut()
+            .filter_map(|counter| match counter {
+                AnyCounter::Calendar(quota) => Some(quota),
+                _ => None,
+            });
+        let margins = self.extras.as_mut().and_then(|it| it.margins.as_mut());
+        margins.is_some_and(|margins| margins.charge(last_loss, quotas))
+    }
+
+    /// The part of the usage of `counter` that comes from margins.
+    fn margin_charged(&self, counter: &AnyCounter, context: &LimitContext<'_>) -> u64 {
+        match (counter, self.margins()) {
+            (AnyCounter::Calendar(quota), Some(margins)) => margins.charged_to(quota, context),
+            _ => 0,
+        }
+    }
+
+    pub(super) fn margin(&self) -> u64 {
+        let margin = self.margins().and_then(|it| it.current.as_ref());
+        margin.map_or(0, Margin::permits)
+    }
+
+    pub(super) fn end_margin(&mut self) {
+        self.set_margin(None);
+    }
+
+    fn set_margin(&mut self, margin: Option<Margin>) {
+        self.change_extras(|extras| {
+            let mut margins = extras.margins.take().unwrap_or_default();
+            margins.current = margin;
+            extras.margins = (!margins.is_empty()).then_some(margins);
+        });
+    }
+
+    fn margins(&self) -> Option<&Margins> {
+        self.extras.as_ref()?.margins.as_deref()
+    }
+
+    fn margins_mut(&mut self) -> Option<&mut Margins> {
+        self.extras.as_mut()?.margins.as_deref_mut()
+    }
+
     // Overrides and blocks
 
     pub(super) fn name(&self) -> Option<&KeyName> {
@@ -550,10 +645,14 @@ impl ExtendedState {
 
     // Deltas
 
-    pub(super) const fn mark_committed(&mut self, epoch: Epoch) {
-        // Only a key with an override commits deltas, and setting one commits the whole state.
+    pub(super) fn mark_committed(&mut self, epoch: Epoch) {
+        // Only a key with extras commits deltas, and adding one commits the whole state.
         if let Some(extras) = &mut self.extras {
             extras.committed_in = Some(epoch.counter);
+        }
+        let counts_expire_at = self.counts_expire_at();
+        if let Some(margin) = self.margins_mut().and_then(|it| it.current.as_mut()) {
+            margin.mark_committed(counts_expire_at);
         }
     }
 
@@ -565,9 +664,12 @@ impl ExtendedState {
         if self.extras.as_ref()?.committed_in != Some(epoch.counter) {
             return None;
         }
-        // Every node drops expired states and rows by itself. The override is what keeps the
-        // delta's base alive, so it must outlast the counts.
-        if self.layers().expires_at() <= self.counts_expire_at() {
+        // Every node drops expired states and rows by itself, so something must keep the delta's base
+        // alive: an override that outlasts the counts, or else the quota of a margin.
+        let counts_expire_at = self.counts_expire_at();
+        let margin = self.margins().and_then(|it| it.current.as_ref());
+        let is_kept_by_quota = margin.is_some_and(|it| it.has_recent_base(counts_expire_at));
+        if !is_kept_by_quota && self.layers().expires_at() <= counts_expire_at {
             return None;
         }
         if self.has_retired_counters(since) {
@@ -682,15 +784,33 @@ impl ExtendedState {
         postcard::to_extend(&stored, out).expect("a vector grows as needed");
     }
 
+    /// Whether the state has anything for [`Self::encode_margins`].
+    pub(super) fn has_margins(&self) -> bool {
+        self.margins().is_some()
+    }
+
+    /// Appends what [`Self::encode`] leaves out, because earlier versions do not have it.
+    pub(super) fn encode_margins(&self, out: &mut Vec<u8>) {
+        if let Some(margins) = self.margins() {
+            postcard::to_extend(margins, out).expect("a vector grows as needed");
+        }
+    }
+
     pub(super) fn decode(reader: &mut ByteReader<'_>) -> Result<Self, MalformedBytes> {
-        let bytes = reader.remaining();
-        let (stored, rest) =
-            postcard::take_from_bytes::<StoredState<'_>>(bytes).map_err(|_| MalformedBytes)?;
-        reader.bytes(bytes.len() - rest.len())?;
-        let state = Self::from(stored);
+        let state = Self::from(take::<StoredState<'_>>(reader)?);
         if !state.is_within_bounds() {
             return Err(MalformedBytes);
         }
+        Ok(state)
+    }
+
+    pub(super) fn decode_with_margins(reader: &mut ByteReader<'_>) -> Result<Self, MalformedBytes> {
+        let mut state = Self::decode(reader)?;
+        let margins: Margins = take(reader)?;
+        if !margins.is_within_bounds() {
+            return Err(MalformedBytes);
+        }
+        state.change_extras(|extras| extras.margins = Some(Box::new(margins)));
         Ok(state)
     }
 
@@ -706,6 +826,14 @@ impl ExtendedState {
             && self.layers().is_storable()
             && self.name().is_none_or(KeyName::is_storable)
     }
+}
+
+/// Reads a value in postcard's encoding.
+fn take<'a, T: Deserialize<'a>>(reader: &mut ByteReader<'a>) -> Result<T, MalformedBytes> {
+    let bytes = reader.remaining();
+    let (value, rest) = postcard::take_from_bytes(bytes).map_err(|_| MalformedBytes)?;
+    reader.bytes(bytes.len() - rest.len())?;
+    Ok(value)
 }
 
 /// The serialized form of an [`ExtendedState`]. It borrows from a state that is being encoded.
@@ -736,7 +864,7 @@ impl From<StoredState<'_>> for ExtendedState {
             retired: stored.retired.into_owned(),
             layers: stored.layers.map(Cow::into_owned).map(Box::new),
             exemptions: stored.exemptions.into_owned(),
-            committed_in: None,
+            ..Extras::default()
         };
         Self {
             counters: stored.counters.into_owned().into(),

@@ -67,6 +67,7 @@ use crate::context::{LimitContext, OpenReservations};
 use crate::counters::any_counter::CounterSpec;
 use crate::counters::inheritance::Dating;
 use crate::counters::window::{Bucket, WindowSpec, live_buckets};
+use crate::margin::{CountedGrant, Coverage, SyncStatus};
 use crate::overrides::layers::Layers;
 use crate::reserve::TolerantLimits;
 use crate::verdict::{CostAboveLimit, LimitUsage, Verdict};
@@ -464,6 +465,45 @@ impl KeyState {
     }
 
     // Lost counts
+
+    /// Says whether the key's [margin](crate::margin) covers a grant that [`Self::check`] has just
+    /// counted. `status_of` is asked about an earlier commit, if that matters.
+    pub fn cover_grant(
+        &mut self,
+        grant: &CountedGrant,
+        status_of: impl FnOnce(u64) -> SyncStatus,
+    ) -> Coverage {
+        match self.0.form_mut() {
+            Form::Compact(_) => Coverage::Uncovered,
+            Form::Extended(state) => state.cover_grant(grant, status_of),
+        }
+    }
+
+    /// The permits of the key's margin, or 0.
+    #[inline]
+    pub fn margin(&self) -> u64 {
+        match self.0.form() {
+            Form::Compact(_) => 0,
+            Form::Extended(state) => state.margin(),
+        }
+    }
+
+    /// Ends the margin without a charge. That is safe at any time: a commit that lacks the margin has
+    /// every grant that it has covered.
+    pub fn end_margin(&mut self) {
+        if let Form::Extended(state) = self.0.form_mut() {
+            state.end_margin();
+        }
+    }
+
+    /// Counts the margin as used and ends it, unless it was set after the slot's `last_loss` of power.
+    /// Returns whether the state has changed.
+    pub fn charge_margin(&mut self, last_loss: SlotTime) -> bool {
+        match self.0.form_mut() {
+            Form::Compact(_) => false,
+            Form::Extended(state) => state.charge_margin(last_loss),
+        }
+    }
 
     /// Exempts `limit` from the quarantines that began before `now`, and last until `until`.
     pub fn exempt(&mut self, limit: Limit, now: SlotTime, until: SlotTime) {

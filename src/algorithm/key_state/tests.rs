@@ -95,7 +95,7 @@ fn a_retired_counter_leaves_no_memory_behind() {
     let mut state = KeyState::new();
     check_after(&mut state, "100/min", 0);
     check_after(&mut state, quota, 0);
-    assert_eq!(heap_bytes_of_copies(&state), [240; 3]);
+    assert_eq!(heap_bytes_of_copies(&state), [248; 3]);
 
     check_after(&mut state, quota, 120_000);
     assert_eq!(heap_bytes_of_copies(&state), [80; 3]);

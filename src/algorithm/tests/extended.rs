@@ -197,6 +197,7 @@ fn sample() -> Key {
     }));
     let exhausted = LimitUsage {
         reserve: 0,
+        margin_charged: 0,
         limit: "1/s burst 2".parse().unwrap(),
         used: 2,
         reset_after_ms: 0,

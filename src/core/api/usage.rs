@@ -68,6 +68,9 @@ pub struct Usage {
     pub resets_at: Option<SystemTime>,
     /// The limit itself. It displays as in the policy file, such as `1000/calendar-month`.
     pub definition: Limit,
+    /// The part of a calendar quota's `used` that stands for grants which power losses may have taken.
+    /// Subtract it if you bill by usage.
+    pub margin_charged: u64,
 }
 
 impl Usage {
@@ -82,6 +85,7 @@ impl Usage {
             kind: definition.kind(),
             resets_at: None,
             definition,
+            margin_charged: 0,
         }
     }
 
@@ -96,6 +100,7 @@ impl Usage {
             kind: usage.kind,
             resets_at: since_epoch.and_then(|time| SystemTime::UNIX_EPOCH.checked_add(time)),
             definition: usage.definition,
+            margin_charged: usage.margin_charged,
         }
     }
 }

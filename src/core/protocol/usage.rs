@@ -33,8 +33,19 @@ pub struct WireUsage {
     pub resets_at_ms: Option<u64>,
     /// The limit itself, which is sent as its text.
     pub definition: Limit,
+    /// The part of `used` that was charged for power losses.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub margin_charged: u64,
 }
 extensible!(WireUsage);
+
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference"
+)]
+const fn is_zero(permits: &u64) -> bool {
+    *permits == 0
+}
 
 /// The wire form of a [`Block`](crate::api::Block).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,7 +11,7 @@
 use ratelimit_algorithm::Quarantine;
 use ratelimit_config::AfterPowerLoss;
 use ratelimit_core::policy::MAX_WINDOW_MS;
-use ratelimit_core::types::{ClusterVersion, Slot, SlotSet, SlotTime, StateId};
+use ratelimit_core::types::{Slot, SlotSet, SlotTime, StateId};
 
 use crate::clock;
 use crate::error::EngineError;
@@ -19,6 +19,7 @@ use crate::recovery::incomplete::HeldSlots;
 use crate::state::clock_stamp;
 use crate::state::quarantine;
 use crate::state::quarantine::DURATION;
+use crate::state::version_gate::VersionGate;
 use crate::state::wal_source::WalSource;
 use crate::storage::fail_stop::FailStop;
 use crate::storage::recovery::{IdGap, RecoveryReport};
@@ -34,8 +35,7 @@ pub(crate) struct Repair<'a> {
     source: &'a WalSource,
     fail_stop: &'a FailStop,
     held: &'a HeldSlots,
-    /// The active cluster version.
-    version: ClusterVersion,
+    versions: &'a VersionGate,
     now: SlotTime,
 }
 
@@ -45,14 +45,14 @@ impl<'a> Repair<'a> {
         source: &'a WalSource,
         fail_stop: &'a FailStop,
         held: &'a HeldSlots,
-        version: ClusterVersion,
+        versions: &'a VersionGate,
     ) -> Self {
         Self {
             store,
             source,
             fail_stop,
             held,
-            version,
+            versions,
             now: source.clock().read(clock::mono_now()),
         }
     }
@@ -69,7 +69,7 @@ impl<'a> Repair<'a> {
             // Overrides are synced before they are acknowledged, so only damage can lose them.
             let overrides_lost = report.lost_commits.is_some();
             self.quarantine_all(&reason, window_ms, overrides_lost)?;
-        } else if report.may_have_lost_power() && self.version >= ClusterVersion::V2 {
+        } else if report.may_have_lost_power() && self.versions.records_power_losses() {
             self.quarantine_unsynced()?;
         }
         self.repair_rows(report)?;
@@ -105,14 +105,11 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// Records a power loss in every slot of which this node has the only copy, unless
-    /// everything that it can have taken has lapsed during the downtime.
+    /// Records a power loss in every slot of which this node has the only copy. Margins need that
+    /// even if the lost grants of all short limits have lapsed during the downtime.
     fn quarantine_unsynced(&self) -> Result<(), EngineError> {
         let stamp = clock_stamp::read(self.store)?;
         let last_unsynced = stamp.map_or(self.now, |it| it.slot.plus_ms(MAX_STAMP_AGE_MS));
-        if Quarantine::after_power_loss(last_unsynced).expires_at() <= self.now {
-            return Ok(());
-        }
 
         let age_ms = self.now.ms_since(last_unsynced);
         let table = self.table();
@@ -121,9 +118,12 @@ impl<'a> Repair<'a> {
             table.quarantines().add_power_loss(slot, at)
         };
         let rows: Vec<_> = self.held.unreplicated().iter().map(record).collect();
-        if !rows.is_empty() {
-            self.store.put_states(&rows)?;
-            self.store.sync()?;
+        if rows.is_empty() {
+            return Ok(());
+        }
+        self.store.put_states(&rows)?;
+        self.store.sync()?;
+        if Quarantine::after_power_loss(last_unsynced).expires_at() > self.now {
             tracing::warn!(
                 slots = rows.len(),
                 "windows, token buckets and concurrency limits that may have lost unsynced grants \

@@ -126,7 +126,7 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
     let quorum = Arc::new((hooks.new_quorum)(info.node, &table.replicated_slots));
     let source = WalSource::new(Arc::clone(&table), slot_clock, Arc::<Q>::clone(&quorum));
     // No other node can restore the remaining slots. Whatever they may have lost is quarantined.
-    Repair::new(&*store, &source, &fail_stop, &held, versions.active()).run(
+    Repair::new(&*store, &source, &fail_stop, &held, &versions).run(
         &report,
         options.after_power_loss,
         window_ms,

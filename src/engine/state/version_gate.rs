@@ -45,7 +45,7 @@ impl From<PromiseError> for EngineError {
 pub struct VersionGate {
     versions: Arc<NodeVersions>,
     /// Locked while a version is being stored.
-    promised: Mutex<ClusterVersion>,
+    write_lock: Mutex<()>,
     store: Arc<dyn Store>,
     fail_stop: Arc<FailStop>,
 }
@@ -76,8 +76,12 @@ impl VersionGate {
             }
         };
         Ok(Arc::new(Self {
-            versions: Arc::new(NodeVersions::new(options.supported_version, active)),
-            promised: Mutex::new(promised),
+            versions: Arc::new(NodeVersions::new(
+                options.supported_version,
+                promised,
+                active,
+            )),
+            write_lock: Mutex::default(),
             store: Arc::clone(store),
             fail_stop: Arc::clone(fail_stop),
         }))
@@ -88,8 +92,8 @@ impl VersionGate {
     pub fn in_memory(version: ClusterVersion) -> Arc<Self> {
         let supported = version.max(ClusterVersion::NEWEST);
         Arc::new(Self {
-            versions: Arc::new(NodeVersions::new(supported, version)),
-            promised: Mutex::new(version),
+            versions: Arc::new(NodeVersions::new(supported, version, version)),
+            write_lock: Mutex::default(),
             store: Arc::new(crate::storage::memory::MemoryStore::volatile()),
             fail_stop: Arc::new(FailStop::new()),
         })
@@ -105,7 +109,12 @@ impl VersionGate {
     }
 
     pub fn promised(&self) -> ClusterVersion {
-        *self.promised.lock()
+        self.versions.promised()
+    }
+
+    /// Whether a slot may store a power loss. It must once another node may be using margins.
+    pub(crate) fn records_power_losses(&self) -> bool {
+        self.active() >= ClusterVersion::V2 || self.promised() >= ClusterVersion::V3
     }
 
     #[inline]
@@ -126,15 +135,15 @@ impl VersionGate {
         if version > self.supported() {
             return Err(PromiseError::Unsupported(version));
         }
-        let mut promised = self.promised.lock();
-        if version <= *promised {
+        let _guard = self.write_lock.lock();
+        if version <= self.promised() {
             return Ok(());
         }
 
         self.fail_stop.check()?;
         let stored = self.store.put_promised_version(version);
         stored.map_err(|error| self.fail_stop.trip(error))?;
-        *promised = version;
+        self.versions.set_promised(version);
         tracing::info!(
             cluster_version = version.0,
             "the data directory now requires a release that supports this cluster version"
@@ -145,7 +154,7 @@ impl VersionGate {
     /// Promises `version`, and starts to use it. All other nodes must have promised it.
     pub fn activate(&self, version: ClusterVersion) -> Result<(), PromiseError> {
         self.promise(version)?;
-        let _promised = self.promised.lock();
+        let _guard = self.write_lock.lock();
         if version > self.active() {
             let stored = self
                 .store

@@ -44,6 +44,10 @@ impl CommitSource for WalSource {
         let start = record.len();
         let now = self.clock.read(clock::mono_now());
         let taken = self.table.commits().take(now, record);
+        // While there is demand, the replicas are asked to sync what they are sent.
+        let _demand = taken
+            .needs_sync
+            .then(|| self.quorum.sync_demand().register());
         // Replicas may get the commit before it is written locally (O2). That is safe because a
         // restarted owner never continues its old epoch (O5).
         self.quorum

@@ -208,7 +208,7 @@ impl<C: CommitSource> Committer<C> {
         let sync_thread = self.sync_thread.lock().take();
         drop(sync_thread);
 
-        leader.finish(last_commit?);
+        leader.finish(last_commit?.seq);
         let last_written = self.shared.sync()?;
         self.shared.put_watermark(last_written, true)
     }
@@ -271,27 +271,31 @@ impl<C: CommitSource> Committer<C> {
     }
 
     fn commit(&self, leader: Leader<'_>) -> Result<(), StorageFailed> {
-        leader.finish(self.append_pending()?);
+        let commit = self.append_pending()?;
+        leader.finish(commit.seq);
+        if commit.needs_sync {
+            self.shared.group.request_sync();
+        }
         Ok(())
     }
 
     /// Runs [`Self::write_records`], and trips the fail-stop latch if it fails or panics. The
     /// caller must be the leader.
-    fn append_pending(&self) -> Result<u64, StorageFailed> {
+    fn append_pending(&self) -> Result<TakenCommit, StorageFailed> {
         let fail_stop = &self.shared.fail_stop;
         fail_stop.check()?;
         let mut buffer = std::mem::take(&mut *self.buffer.lock());
         let _guard = fail_stop.trip_on_panic(StoreOp::Append);
         let result = self.write_records(&mut buffer);
-        let seq = result.map_err(|error| fail_stop.trip(error))?;
+        let commit = result.map_err(|error| fail_stop.trip(error))?;
         buffer.shrink_to(MAX_RETAINED_BUFFER_BYTES);
         *self.buffer.lock() = buffer;
-        Ok(seq)
+        Ok(commit)
     }
 
-    /// Appends the queued replicated records and then the source's changes. Returns the sequence
-    /// number of the source's commit, which is not written if it is empty.
-    fn write_records(&self, buffer: &mut Vec<u8>) -> Result<u64, StoreError> {
+    /// Appends the queued replicated records and then the source's changes. Returns the source's
+    /// commit, which is not written if it is empty.
+    fn write_records(&self, buffer: &mut Vec<u8>) -> Result<TakenCommit, StoreError> {
         let timings = &self.shared.timings;
         let started = timings.now();
 
@@ -317,7 +321,7 @@ impl<C: CommitSource> Committer<C> {
         if !commit.empty || !queued.is_empty() {
             timings.record(TimedOp::Commit, started);
         }
-        Ok(commit.seq)
+        Ok(commit)
     }
 
     fn write_record(&self, seq: u64, record: &mut [u8]) -> Result<(), StoreError> {

@@ -100,7 +100,7 @@ impl<G: GenericMutex<Wakers>> GroupCommit<G> {
         }
 
         if level == DurabilityLevel::Synced && self.synced() < seq {
-            (self.request_sync)();
+            self.request_sync();
             return self.synced.wait(seq).await.map_err(|Closed| StorageFailed);
         }
         Ok(())
@@ -173,6 +173,11 @@ impl<G: GenericMutex<Wakers>> GroupCommit<G> {
             // The next iteration handles `Closed`, after checking whether `seq` was committed.
             self.finished_rounds.wait(round).await.ok();
         }
+    }
+
+    /// Has the appended commits synced, without waiting for that.
+    pub(super) fn request_sync(&self) {
+        (self.request_sync)();
     }
 
     /// Records that all commits up to `seq` are synced.

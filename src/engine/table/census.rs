@@ -102,7 +102,8 @@ impl Census {
         for rows in page.chunks(MAX_ROWS_PER_LOCK) {
             let stripe = stripes.lock(slot);
             for (id, row) in rows {
-                let is_evicted_key = !id.is_system() && !stripe.records().contains(*id);
+                let is_key = !id.is_system() && *id != StateId::first_in_slot(slot);
+                let is_evicted_key = is_key && !stripe.records().contains(*id);
                 if is_evicted_key && is_live_at(row, stripe.slot_time(slot)) {
                     *self.keys.entry(id.policy_tag()).or_default() += 1;
                 }

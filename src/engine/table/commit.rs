@@ -37,6 +37,8 @@ pub struct TakenCommit {
     pub seq: u64,
     /// Nothing had changed, so the record does not need to be written.
     pub empty: bool,
+    /// A change in it has asked for a sync in the background.
+    pub needs_sync: bool,
 }
 
 /// Numbers the commits, and encodes their records.
@@ -48,6 +50,9 @@ pub struct CommitSequencer {
     open_seq: CachePadded<AtomicU64>,
     /// The sequence number of the commit that is being encoded, or 0.
     encoding_seq: CachePadded<AtomicU64>,
+    /// The last commit that [needs a sync](Self::request_sync), and the last one that was closed.
+    sync_requested: AtomicU64,
+    last_taken: AtomicU64,
     ranges: [StripeRange; RANGE_COUNT],
     replicated_slots: Arc<AtomicSlotSet>,
 }
@@ -64,6 +69,8 @@ impl CommitSequencer {
             node,
             open_seq: AtomicU64::new(first_seq).into(),
             encoding_seq: CachePadded::default(),
+            sync_requested: AtomicU64::new(0),
+            last_taken: AtomicU64::new(0),
             ranges: std::array::from_fn(StripeRange::new),
             replicated_slots,
         }
@@ -95,6 +102,12 @@ impl CommitSequencer {
             word.fetch_or(bit, SeqCst);
         }
         self.open_seq.load(SeqCst)
+    }
+
+    /// Asks for a sync as soon as `commit` is written. The caller must still hold the lock under which
+    /// it has registered its change.
+    pub(super) fn request_sync(&self, commit: u64) {
+        self.sync_requested.fetch_max(commit, SeqCst);
     }
 
     /// Returns a commit that reaches a quorum only if this node still owns `slot`, which it serves.
@@ -150,7 +163,15 @@ impl CommitSequencer {
             }
             self.encoding_seq.store(0, SeqCst);
         });
-        TakenCommit { seq, empty }
+        // Replicated records take sequence numbers too, so the change that has asked for a sync may be in
+        // a later commit than it has named.
+        let previous = self.last_taken.swap(seq, SeqCst);
+        let needs_sync = self.sync_requested.load(SeqCst) > previous;
+        TakenCommit {
+            seq,
+            empty,
+            needs_sync,
+        }
     }
 
     /// Encodes ranges for a call of [`Self::take`] on another thread, if there is one.

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use ratelimit_algorithm::{WallClock, WallTime};
+use ratelimit_core::policy::Policy;
 use ratelimit_core::types::{AtomicSlotSet, ClusterVersion, NodeId, SlotTime, StateId};
 
 use super::commit::CommitSequencer;
 use super::evictor::{Evictor, TableCapacity};
-use super::key::{self, LockedKey, NodeFacts, SlotRole, UnsyncedGrants};
+use super::key::{self, LockedKey, NodeFacts, SlotRole, SyncedCommits, UnsyncedGrants};
 use super::quarantines::Quarantines;
 use super::query::{KeyQuery, KeyUnavailable, NoVerdict, StampedVerdict};
 use super::slot_clocks::SlotClocks;
@@ -82,6 +83,27 @@ impl Table {
         assert!(is_first, "the table already has a wall clock");
     }
 
+    /// Lets grants use their keys' margins, which until then are all synced. Call it once.
+    pub(crate) fn set_synced_commits(&self, synced: Box<dyn SyncedCommits>) {
+        let is_first = self.facts.synced.set(synced).is_ok();
+        assert!(is_first, "the table already knows its synced commits");
+    }
+
+    /// The newest version that any node of the cluster may be using.
+    pub(crate) fn promised_version(&self) -> ClusterVersion {
+        self.facts.promised_version()
+    }
+
+    /// See [`UnsyncedGrants::ttl_at_risk_ms`].
+    pub(crate) fn ttl_at_risk_ms(
+        &self,
+        tag: Option<u32>,
+        policy: &Policy,
+        now: SlotTime,
+    ) -> Option<u64> {
+        self.facts.ttl_at_risk_ms(tag, policy, now)
+    }
+
     /// Lets the table write the rows of later cluster versions, once those are active. Call it once.
     pub(crate) fn set_versions(&self, versions: &Arc<NodeVersions>) {
         let is_first = self.facts.versions.set(Arc::clone(versions)).is_ok();
@@ -90,11 +112,6 @@ impl Table {
         for mut stripe in self.stripes.lock_each() {
             stripe.set_versions(versions);
         }
-    }
-
-    /// The active cluster version.
-    pub(crate) fn version(&self) -> ClusterVersion {
-        self.facts.version()
     }
 
     /// Returns `None` while the wall clock cannot be trusted.
@@ -255,8 +272,10 @@ impl Table {
         now: SlotTime,
         query: &'a KeyQuery<'a>,
     ) -> Result<LockedKey<'a>, KeyUnavailable> {
-        self.lock_as(SlotRole::Owner, now, query)
-            .ok_or(KeyUnavailable::NotServed)
+        let key = self.lock_as(SlotRole::Owner, now, query);
+        let mut key = key.ok_or(KeyUnavailable::NotServed)?;
+        key::charge_margin(&mut key);
+        Ok(key)
     }
 
     /// Locks a key for [`key::check_copy`], if its slot is served or followed.

@@ -65,7 +65,7 @@ pub(crate) use census::Census;
 pub(crate) use commit::TakenCommit;
 pub(crate) use evictor::TableCapacity;
 pub(crate) use held_tolerance::HeldTolerance;
-pub(crate) use key::LockedKey;
+pub(crate) use key::{LockedKey, SyncedCommits};
 pub(crate) use key_budget::KeyBudget;
 pub(crate) use key_search::KeySearch;
 pub use key_table::Table;

@@ -64,9 +64,8 @@ impl<'a> Quarantines<'a> {
     pub(crate) fn add_power_loss(self, slot: Slot, at: SlotTime) -> Row {
         let id = StateId::first_in_slot(slot);
         let mut stripe = self.stripes.lock(slot);
-        let merged = stripe
-            .quarantine_mut()
-            .insert(id, Quarantine::after_power_loss(at));
+        let loss = Quarantine::after_power_loss_since(stripe.quarantine().of_slot(slot), at);
+        let merged = stripe.quarantine_mut().insert(id, loss);
         (id, quarantine_row(id, merged))
     }
 
@@ -177,7 +176,7 @@ impl<'a> Quarantines<'a> {
     /// Adds the quarantine of a served, replicated slot to the next commit, if it has one.
     pub(crate) fn replicate_slot(self, slot: Slot) {
         let mut stripe = self.stripes.lock(slot);
-        if let Some(quarantine) = stripe.quarantine().get(StateId::first_in_slot(slot))
+        if let Some(quarantine) = stripe.quarantine().of_slot(slot)
             && stripe.slots().is_served(slot)
             && self.commits.is_replicated(slot)
         {

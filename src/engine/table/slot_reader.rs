@@ -37,6 +37,7 @@ pub(crate) struct SlotReader<'a> {
     eviction_generation: u64,
     /// The slot's own quarantine, and those of the selected policy's keys.
     quarantines: Vec<Quarantine>,
+    last_power_loss: Option<SlotTime>,
 }
 
 impl<'a> SlotReader<'a> {
@@ -67,6 +68,7 @@ impl<'a> SlotReader<'a> {
             node_now,
             eviction_generation: stripe.total_eviction_generation(),
             quarantines,
+            last_power_loss: stripe.quarantine().last_power_loss(slot),
         })
     }
 
@@ -119,7 +121,7 @@ impl<'a> SlotReader<'a> {
         let is_live = stripe.expires_at(record) > at;
         let is_selected = is_live && self.query.selects(id, &record.state);
         Ok(is_selected.then(|| KeyCopy {
-            state: record.state.clone(),
+            state: self.with_margin_charged(record.state.clone()),
             at,
             open: stripe.reservations(id).summary(at),
         }))
@@ -133,10 +135,18 @@ impl<'a> SlotReader<'a> {
         }
         let at = self.table.stripes().lock(self.slot).slot_time(self.slot);
         is_live_at(row, at).then(|| KeyCopy {
-            state: decoded.key,
+            state: self.with_margin_charged(decoded.key),
             at,
             open: decoded.reservations.summary(at),
         })
+    }
+
+    /// The state that the key's next request would find.
+    fn with_margin_charged(&self, mut state: KeyState) -> KeyState {
+        if let Some(last_loss) = self.last_power_loss {
+            state.charge_margin(last_loss);
+        }
+        state
     }
 
     // Usage
@@ -200,10 +210,11 @@ impl<'a> SlotReader<'a> {
         policy: &Policy,
         context: &LimitContext<'_>,
     ) -> Result<(), KeyUnavailable> {
-        let unsynced = self.table.unsynced();
         let mut retry_after_ms = 0;
         for quarantine in &self.quarantines {
-            let at_risk = unsynced.ttl_at_risk_ms(self.query.policy_tag, policy, self.node_now);
+            let at_risk = self
+                .table
+                .ttl_at_risk_ms(self.query.policy_tag, policy, self.node_now);
             for &limit in limits.as_slice() {
                 let of_counts = quarantine.left_for(limit, policy, context);
                 let of_unsynced = at_risk.map_or(0, |ttl_ms| {

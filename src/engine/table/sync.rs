@@ -129,6 +129,10 @@ mod instrumented {
             self.after_yield().fetch_or(bits, order)
         }
 
+        pub(crate) fn fetch_max(&self, value: u64, order: Ordering) -> u64 {
+            self.after_yield().fetch_max(value, order)
+        }
+
         pub(crate) fn fetch_add(&self, amount: u64, order: Ordering) -> u64 {
             self.after_yield().fetch_add(amount, order)
         }

@@ -9,13 +9,19 @@ use ratelimit_core::types::ClusterVersion;
 #[derive(Debug)]
 pub(crate) struct NodeVersions {
     supported: ClusterVersion,
+    promised: AtomicU16,
     active: AtomicU16,
 }
 
 impl NodeVersions {
-    pub(crate) const fn new(supported: ClusterVersion, active: ClusterVersion) -> Self {
+    pub(crate) const fn new(
+        supported: ClusterVersion,
+        promised: ClusterVersion,
+        active: ClusterVersion,
+    ) -> Self {
         Self {
             supported,
+            promised: AtomicU16::new(promised.0),
             active: AtomicU16::new(active.0),
         }
     }
@@ -23,6 +29,16 @@ impl NodeVersions {
     /// The newest version that the node can read.
     pub(crate) const fn supported(&self) -> ClusterVersion {
         self.supported
+    }
+
+    /// The newest version that any node of the cluster may be using.
+    pub(crate) fn promised(&self) -> ClusterVersion {
+        ClusterVersion(self.promised.load(Ordering::Acquire))
+    }
+
+    /// The data directory must have stored that promise.
+    pub(crate) fn set_promised(&self, version: ClusterVersion) {
+        self.promised.store(version.0, Ordering::Release);
     }
 
     /// The version in which the node sends and stores data.

@@ -26,6 +26,9 @@ const SYNCED: &str = "limit = '10/min'\ndurability = 'fsync'";
 const ACCEPTING: &str = "limit = '10/min'\ndurability = 'process'";
 const JOBS: &str = "limit = '10 concurrent'";
 
+const QUOTA: &str = "limit = '5000/calendar-year'";
+const PLAN: &str = "limits = ['100/min', '5000/calendar-year']";
+
 const MINUTE_MS: u64 = 60_000;
 
 /// The policy `api` with these `fields`, and inline limits.
@@ -115,6 +118,8 @@ fn a_limit_is_quarantined_by_what_its_policy_was_at_the_loss() {
         (JOBS, JOBS, true),
         (JOBS, "limit = '10 concurrent'\nmax_ttl = '1ms'", true),
         (SHORT, "limit = '1000/day'", false),
+        (PLAN, PLAN, true),
+        (PLAN, MIXED, true),
         (MIXED, MIXED, false),
         (SYNCED, SYNCED, false),
         (ACCEPTING, ACCEPTING, false),
@@ -241,8 +246,8 @@ fn a_crash_costs_a_quarantine_only_on_another_mount() {
 }
 
 /// Starts again after a power loss, `minutes` after the last clock stamp.
-fn boot_after(dir: &TempDir, minutes: u64) -> Arc<Engine> {
-    let engine = open(dir, SHORT);
+fn boot_after(dir: &TempDir, minutes: u64, fields: &str) -> Arc<Engine> {
+    let engine = open(dir, fields);
     let mut clocks = clock::start_clocks();
     clocks.wall_ms -= minutes * MINUTE_MS;
     "an earlier boot".clone_into(&mut clocks.boot_id);
@@ -250,18 +255,18 @@ fn boot_after(dir: &TempDir, minutes: u64) -> Arc<Engine> {
     engine.put_meta(clock_stamp::META_KEY, &stamp).unwrap();
     drop(engine);
     lose_power(dir.path());
-    open(dir, SHORT)
+    open(dir, fields)
 }
 
 #[test]
 fn a_loss_is_dated_by_the_last_clock_stamp() {
     let dirs = [(); 2].map(|()| TempDir::new().unwrap());
     // An idle node may have granted something five minutes after its stamp.
-    let engine = boot_after(&dirs[0], 6);
+    let engine = boot_after(&dirs[0], 6, SHORT);
     assert!(quarantine_ms(&engine) > 0);
     assert!(engine.status().notices.power_loss_quarantine_ms.is_some());
 
-    let engine = boot_after(&dirs[1], 60);
+    let engine = boot_after(&dirs[1], 60, SHORT);
     assert_eq!(engine.status().notices.power_loss_quarantine_ms, None);
     assert_eq!(grant(&engine, TARGET), Some(Durability::Process));
 
@@ -322,4 +327,94 @@ async fn a_limit_stays_spent_through_many_others_once_the_version_allows_it() {
         let stored = stored_unsynced(&**engine.store()).unwrap();
         assert_eq!(stored.is_some(), is_new);
     }
+}
+
+// Margins.
+
+/// Gives the key its margin, and waits until that is synced.
+async fn set_margin(engine: &Engine) {
+    let barrier = *engine.check_one("api", "key", 1).barrier().unwrap();
+    assert_eq!(barrier.durability, Durability::Fsync);
+    assert!(engine.wait_durable(&[barrier], None).await);
+}
+
+/// What the key has used of its last limit, and how much of that was charged for power losses.
+fn used_and_charged(engine: &Engine) -> (u64, u64) {
+    let (response, _) = execute(engine, &RequestBody::Usage { target: TARGET });
+    let ResponseBody::Usage { limits, .. } = response else {
+        panic!("{response:?}");
+    };
+    let usage = limits.last().unwrap();
+    (usage.used, usage.margin_charged)
+}
+
+#[tokio::test]
+async fn only_a_large_quota_beside_short_limits_is_granted_before_its_sync() {
+    let (old, new) = (ClusterVersion::V2, ClusterVersion::NEWEST);
+    let with_fsync = format!("{QUOTA}\ndurability = 'fsync'");
+    let cases = [
+        (new, QUOTA, Durability::Process),
+        (new, PLAN, Durability::Process),
+        (new, "limit = '100/calendar-year'", Durability::Process),
+        (new, "limit = '99/calendar-year'", Durability::Fsync),
+        (
+            new,
+            "limits = ['99/hour', '5000/calendar-year']",
+            Durability::Fsync,
+        ),
+        (new, &with_fsync, Durability::Fsync),
+        (old, QUOTA, Durability::Fsync),
+    ];
+    for (version, fields, expected) in cases {
+        let dir = TempDir::new().unwrap();
+        let engine = open_at(version, &dir, fields);
+        set_margin(&engine).await;
+        assert_eq!(
+            grant(&engine, TARGET),
+            Some(expected),
+            "{fields} at {version:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_margin_is_charged_once_however_long_and_often_the_power_is_off() {
+    let dir = TempDir::new().unwrap();
+    set_margin(&open(&dir, QUOTA)).await;
+    assert_eq!(used_and_charged(&open(&dir, QUOTA)), (1, 0));
+
+    assert_eq!(used_and_charged(&boot_after(&dir, 60, QUOTA)), (6, 5));
+    let engine = cut_power(&dir, QUOTA, QUOTA);
+    assert_eq!(used_and_charged(&engine), (6, 5));
+
+    set_margin(&engine).await;
+    drop(engine);
+    assert_eq!(used_and_charged(&cut_power(&dir, QUOTA, QUOTA)), (12, 10));
+}
+
+#[tokio::test]
+async fn a_denied_check_ends_a_margin_that_an_edit_has_outdated() {
+    const SMALL: &str = "limit = '100/calendar-year'";
+    let dir = TempDir::new().unwrap();
+    let engine = open(&dir, "limit = '1000000/calendar-year'");
+    for _ in 0..100 {
+        assert!(grant(&engine, TARGET).is_some());
+    }
+    engine.activate_policies(&policies(SMALL)).unwrap();
+    assert_eq!(grant(&engine, TARGET), None);
+    engine.close().await.unwrap();
+    drop(engine);
+    assert_eq!(used_and_charged(&cut_power(&dir, SMALL, SMALL)), (100, 0));
+}
+
+#[tokio::test]
+async fn a_power_loss_after_a_downgrade_does_not_use_up_the_smaller_quota() {
+    const LARGE: &str = "limit = '1000000/calendar-year'";
+    let dir = TempDir::new().unwrap();
+    let engine = open(&dir, LARGE);
+    set_margin(&engine).await;
+    set_override(&engine, own_limits("500/calendar-year"));
+    engine.close().await.unwrap();
+    drop(engine);
+    assert_eq!(used_and_charged(&cut_power(&dir, LARGE, LARGE)), (1, 0));
 }

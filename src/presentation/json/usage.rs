@@ -77,6 +77,11 @@ pub struct LimitUsage {
     /// The limit in the syntax of the policy file, such as 1000/calendar-month.
     #[schemars(with = "String")]
     pub definition: Limit,
+    /// The part of a calendar quota's `used` that stands for grants which power losses may have
+    /// taken. Absent if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub margin_charged: Option<u64>,
 }
 
 impl From<Usage> for LimitUsage {
@@ -91,6 +96,7 @@ impl From<Usage> for LimitUsage {
             resets_at_ms: usage.resets_at.and_then(since_epoch).map(ceil_millis),
             kind: usage.kind,
             definition: usage.definition,
+            margin_charged: Some(usage.margin_charged).filter(|&permits| permits > 0),
         }
     }
 }

@@ -12,6 +12,7 @@
 //! | [`flood`] | more checks than the nodes can decide, and half as many |
 //! | [`forming`] | how many rounds a new cluster needs |
 //! | [`large_cluster`] | one client of 256 stub nodes |
+//! | [`margins`] | plans whose grants are acknowledged before they are synced |
 //! | [`new_policy`] | clients that use a change of the policies at once |
 //! | [`policy_files`] | files that reach the nodes late, amid rollbacks, restarts and removals |
 //! | [`rolling_restart`] | the next node stops once all report that they are in sync |
@@ -31,6 +32,7 @@ pub(crate) mod control_plane;
 pub(crate) mod flood;
 pub(crate) mod forming;
 pub(crate) mod large_cluster;
+pub(crate) mod margins;
 pub(crate) mod new_policy;
 pub(crate) mod policy_files;
 pub(crate) mod rolling_restart;

@@ -313,6 +313,14 @@ mod control_plane {
     }
 }
 
+/// Plans whose grants are acknowledged before they are synced.
+mod margins {
+    bounds! {
+        three_replicas: "--scenario margins --slots 16",
+        one_replica: "--scenario margins --slots 16 --replicas 1",
+    }
+}
+
 mod scaling {
     bounds! {
         check_cost: "--scenario check-cost --slots 64",

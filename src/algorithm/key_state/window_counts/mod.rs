@@ -144,6 +144,7 @@ impl WindowCounts {
             limit,
             used: self.used(list, limit, now),
             reserve: 0,
+            margin_charged: 0,
             reset_after_ms: self.reset_after_ms(list, limit, now),
             resets_at_ms: None,
         };

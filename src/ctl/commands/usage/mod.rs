@@ -278,6 +278,15 @@ impl Render for UsageOutput {
         table.right("LIMIT", |usage| number(usage.limit));
         table.right("WINDOW", describe::window);
         table.right("USED", |usage| number(usage.used));
+        if self
+            .body
+            .limits
+            .iter()
+            .any(|it| it.margin_charged.is_some())
+        {
+            let charged = |usage: &LimitUsage| or_blank(usage.margin_charged.map(number));
+            table.right("FOR POWER LOSSES", charged);
+        }
         table.right("REMAINING", |usage| number(usage.remaining));
         table.right("RESET AFTER", |usage| duration(usage.reset_after_ms));
         if self

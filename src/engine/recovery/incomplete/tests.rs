@@ -144,7 +144,7 @@ async fn only_unreplicated_slots_are_quarantined_and_stay_so_after_a_restart() {
         source,
         engine.fail_stop(),
         &held,
-        engine.versions().active(),
+        engine.versions(),
     );
     repair.run(&report, AfterPowerLoss::Quarantine, 0).unwrap();
     let denied = u64::from(SLOT_COUNT) - 1;

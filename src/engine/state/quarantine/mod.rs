@@ -154,7 +154,7 @@ impl QuarantineManager {
     /// Persists the table's [`UnsyncedRecord`] if it has changed, and the cluster version allows it.
     pub(crate) fn save_unsynced(&self) -> Result<(), StorageFailed> {
         let table = self.states.table();
-        if !self.states.is_persistent() || table.version() < ClusterVersion::V3 {
+        if !self.states.is_persistent() || table.promised_version() < ClusterVersion::V3 {
             return Ok(());
         }
         let mut saved = self.saved_unsynced.lock();
@@ -183,9 +183,7 @@ impl QuarantineManager {
         let table = self.states.table();
         let loss = table.quarantines().last_power_loss(now)?;
         let left_under = |(hash, policy): (u64, &Policy)| {
-            let ttl_ms = table
-                .unsynced()
-                .ttl_at_risk_ms(Some(policy_tag(hash)), policy, now)?;
+            let ttl_ms = table.ttl_at_risk_ms(Some(policy_tag(hash)), policy, now)?;
             let limits = policy.all_limits().flat_map(Limits::as_slice);
             let left = |&limit: &Limit| loss.left_after_power_loss(limit, ttl_ms, now);
             limits.map(left).max()

@@ -44,7 +44,11 @@ impl CommitSource for ByteSource {
         open.0 += 1;
         let empty = open.1.is_empty();
         record.append(&mut open.1);
-        Ok(TakenCommit { seq, empty })
+        Ok(TakenCommit {
+            seq,
+            empty,
+            needs_sync: false,
+        })
     }
 
     fn reserve_seq(&self) -> u64 {

@@ -104,9 +104,19 @@ impl DecodedState {
 }
 
 /// Reads a row's expiry time without verifying its checksum. Returns `None` if it is too short.
+///
+/// A row that records a power loss never expires, whatever time it states, because margins refer to it.
 pub(crate) fn expires_at(row: &[u8]) -> Option<SlotTime> {
-    let mut reader = ByteReader::new(row.get(CHECKSUM_BYTES + 1..)?);
-    reader.u64().ok().map(SlotTime::from_ms)
+    let mut reader = ByteReader::new(row.get(CHECKSUM_BYTES..)?);
+    let format = reader.u8().ok()?;
+    let stated = SlotTime::from_ms(reader.u64().ok()?);
+    let has_power_loss = format == QUARANTINE_ROW
+        && read_quarantine(&mut reader).is_ok_and(|it| it.power_lost_at.is_some());
+    Some(if has_power_loss {
+        SlotTime::NEVER
+    } else {
+        stated
+    })
 }
 
 /// Whether a row has not yet expired at slot time `now`.

@@ -4,6 +4,8 @@ use std::collections::HashSet;
 use std::mem::discriminant;
 
 use proptest::prelude::*;
+use ratelimit_algorithm::LimitContext;
+use ratelimit_algorithm::margin::{CountedGrant, SyncStatus};
 use ratelimit_core::policy::{KeyOverride, Limit, Limits, MAX_LEASE_MS, MAX_WINDOW_MS};
 use ratelimit_core::types::{Epoch, NodeId, Position, Slot};
 use ratelimit_golden::{assert_golden, vectors};
@@ -85,7 +87,7 @@ fn a_power_loss_is_stored_beside_an_earlier_quarantine() {
     let row = quarantine_row(ID, power_loss);
     assert_golden("disk/row", "power loss", &row);
     assert_eq!(decode_row(ID, &row).unwrap().quarantine, Some(power_loss));
-    assert_eq!(expires_at(&row), Some(SlotTime::from_ms(70_001)));
+    assert_eq!(expires_at(&row), Some(SlotTime::NEVER));
 
     let earlier = Quarantine::new(SlotTime::from_ms(2000)).with_overrides_lost(true);
     let row = quarantine_row(ID, earlier.merge(power_loss));
@@ -108,7 +110,7 @@ fn extended_row_format_is_stable() {
 
 #[test]
 fn a_row_can_have_more_than_eight_retired_counters() {
-    let context = ratelimit_algorithm::LimitContext {
+    let context = LimitContext {
         retired_capacity: ratelimit_algorithm::RetiredCapacity::Large,
         ..SlotTime::from_ms(2000).into()
     };
@@ -121,6 +123,34 @@ fn a_row_can_have_more_than_eight_retired_counters() {
     let row = encode_row(ID, &state, &reservations);
     assert_golden("disk/row", "nine retired counters", &row);
     let decoded = decode_row(ID, &row).unwrap();
+    assert_eq!(encode_row(ID, &decoded.key, &reservations), row);
+}
+
+#[test]
+fn a_row_can_have_a_margin_and_the_charge_for_an_earlier_one() {
+    let zone = ratelimit_core::policy::TimeZone::default();
+    let context = LimitContext::with_wall_time(SlotTime::from_ms(2000), 86_400_000, &zone);
+    let limits: Limits = "5000/calendar-month".parse().unwrap();
+    let mut state = KeyState::new();
+    for last_loss in [None, Some(SlotTime::from_ms(1000))] {
+        if let Some(last_loss) = last_loss {
+            assert!(state.charge_margin(last_loss));
+        }
+        state.check(&limits, 1, context).unwrap();
+        let grant = CountedGrant {
+            cost: 1,
+            commit: 1,
+            margin: 5,
+            last_loss,
+            tenure: 0,
+        };
+        state.cover_grant(&grant, |_| SyncStatus::Synced);
+    }
+    let reservations = Reservations::new();
+    let row = encode_row(ID, &state, &reservations);
+    assert_golden("disk/row", "a margin and a charge", &row);
+    let decoded = decode_row(ID, &row).unwrap();
+    assert_eq!(decoded.key.margin(), 5);
     assert_eq!(encode_row(ID, &decoded.key, &reservations), row);
 }
 

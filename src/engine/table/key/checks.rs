@@ -5,13 +5,13 @@ use std::time::Duration;
 use ratelimit_algorithm::{
     Block, BlockForEffect, CostAboveLimit, KeyState, LimitContext, Quarantine, Verdict,
 };
-use ratelimit_core::policy::Limits;
+use ratelimit_core::policy::{Durability, Limits};
 use ratelimit_core::types::StateId;
 
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
 use super::quarantine::{self, QuarantineLeft};
-use super::{blocks, conversion, names, outcomes, overrides, records};
+use super::{blocks, conversion, margins, names, outcomes, overrides, records};
 use crate::table::query::{KeyUnavailable, NoVerdict, StampedVerdict};
 use crate::table::stripe::prefetch::prefetch;
 use crate::table::stripe::record_map::{RecordIndex, StateFlags};
@@ -190,7 +190,14 @@ pub(super) fn check_record(
         }
         Ok(verdict) if verdict.granted => {
             let commit_seq = key.record_change(index, StateFlags::NONE);
-            Ok(outcomes::granted(key, verdict, limits, commit_seq))
+            let mut granted = outcomes::granted(key, verdict, limits, commit_seq);
+            if key.state(index).has_quota()
+                && let Some(commit) = commit_seq
+                && margins::cover_grant(key, index, limits, commit)
+            {
+                granted.durability = Durability::Process;
+            }
+            Ok(granted)
         }
         Ok(verdict) => Ok(deny(key, index, verdict, limits, &context)),
         Err(error) => Err(NoVerdict::CostAboveLimit(error)),

@@ -1,14 +1,16 @@
 //! [`LockedKey`]: the lock on one key, its record, and the commit that a change belongs to.
 
+use std::fmt::Debug;
 use std::sync::{Arc, OnceLock};
 
+use ratelimit_algorithm::margin::SyncStatus;
 use ratelimit_algorithm::{
     CounterSpec, KeyState, Layers, LimitContext, RetiredCapacity, WallClock, WallTime,
 };
-use ratelimit_core::policy::{Durability, Limits, MAX_UNSYNCED_WINDOW_MS, Tolerance};
-use ratelimit_core::types::{ClusterVersion, RefundTag, SlotTime};
+use ratelimit_core::policy::{Durability, Limits, MAX_UNSYNCED_WINDOW_MS, Policy, Tolerance};
+use ratelimit_core::types::{ClusterVersion, RefundTag, Slot, SlotTime};
 
-use super::unsynced::UnsyncedGrants;
+use super::unsynced::{ONLY_WITHIN_MARGINS, UnsyncedGrants};
 use crate::table::commit::CommitSequencer;
 use crate::table::evictor::Evictor;
 use crate::table::query::{KeyQuery, KeyUnavailable};
@@ -24,11 +26,17 @@ pub(in crate::table) enum SlotRole {
     Replica,
 }
 
+/// Knows which commits are synced. It is asked under a stripe's lock.
+pub(crate) trait SyncedCommits: Debug + Send + Sync {
+    fn status(&self, slot: Slot, commit: u64) -> SyncStatus;
+}
+
 /// What operations on any key need to know about their node.
 #[derive(Debug, Default)]
 pub(in crate::table) struct NodeFacts {
     pub(in crate::table) wall_clock: OnceLock<Arc<dyn WallClock>>,
     pub(in crate::table) versions: OnceLock<Arc<NodeVersions>>,
+    pub(in crate::table) synced: OnceLock<Box<dyn SyncedCommits>>,
     pub(in crate::table) unsynced: UnsyncedGrants,
 }
 
@@ -36,6 +44,23 @@ impl NodeFacts {
     #[inline]
     pub(in crate::table) fn version(&self) -> ClusterVersion {
         self.versions.get().map_or_default(|it| it.active())
+    }
+
+    pub(in crate::table) fn promised_version(&self) -> ClusterVersion {
+        self.versions.get().map_or_default(|it| it.promised())
+    }
+
+    /// See [`UnsyncedGrants::ttl_at_risk_ms`].
+    pub(in crate::table) fn ttl_at_risk_ms(
+        &self,
+        tag: Option<u32>,
+        policy: &Policy,
+        now: SlotTime,
+    ) -> Option<u64> {
+        // Another node may use margins before this one has heard that their version is active.
+        let promised = self.promised_version();
+        let ttl_ms = self.unsynced.ttl_at_risk_ms(tag, policy, now);
+        ttl_ms.filter(|&ttl_ms| ttl_ms != ONLY_WITHIN_MARGINS || promised >= ClusterVersion::V3)
     }
 }
 
@@ -173,8 +198,29 @@ impl<'a> LockedKey<'a> {
     /// See [`UnsyncedGrants::ttl_at_risk_ms`].
     pub(super) fn ttl_at_risk_ms(&self) -> Option<u64> {
         let tag = (!self.query.is_inline).then(|| self.query.id.policy_tag());
+        self.node
+            .ttl_at_risk_ms(tag, self.query.policy, self.node_now)
+    }
+
+    /// Whether the key may use the margin that its `limits` give it.
+    #[inline]
+    pub(super) fn may_have_margin(&self, limits: &Limits) -> bool {
         let unsynced = &self.node.unsynced;
-        unsynced.ttl_at_risk_ms(tag, self.query.policy, self.node_now)
+        self.node.version() >= ClusterVersion::V3
+            && self.node.synced.get().is_some()
+            && unsynced.allows_margin(self.query, limits, self.node_now)
+    }
+
+    /// Returns a function that tells whether a commit of the key's slot is synced.
+    pub(super) fn sync_status(&self) -> impl FnOnce(u64) -> SyncStatus + use<'a> {
+        let synced = self.node.synced.get();
+        let slot = self.query.id.slot();
+        move |commit| synced.map_or(SyncStatus::Pending, |it| it.status(slot, commit))
+    }
+
+    /// Has `commit` synced on this node and on the replicas, although no response waits for that.
+    pub(super) fn request_sync(&self, commit: u64) {
+        self.commits.request_sync(commit);
     }
 
     /// Makes room for the key's record. Returns `false` if the table is full.

@@ -23,6 +23,7 @@
 //! | `names.rs` | Must its record store its name? |
 //! | `outcomes.rs` | Which commit must the response wait for? |
 //! | `unsynced.rs` | Must that commit be synced? |
+//! | `margins.rs` | If so, can the response go ahead of the sync? |
 
 mod adjustments;
 mod blocks;
@@ -32,6 +33,7 @@ mod copies;
 mod effective_limits;
 mod leases;
 mod locked;
+mod margins;
 mod names;
 mod outcomes;
 mod overrides;
@@ -50,8 +52,9 @@ pub(crate) use blocks::known_block;
 pub(crate) use checks::{check, check_prefetched, peek};
 pub(crate) use copies::{CopyGrant, check_copy, hash_of_windows};
 pub(crate) use leases::lease;
-pub(crate) use locked::LockedKey;
+pub(crate) use locked::{LockedKey, SyncedCommits};
 pub(super) use locked::{NodeFacts, SlotRole};
+pub(crate) use margins::charge_margin;
 pub(crate) use names::refresh_name;
 pub(crate) use overrides::{
     change_override, lift_denial_block, lift_inline_pause, meets, override_entries,

@@ -13,7 +13,7 @@ use ratelimit_algorithm::{Dating, KeyState};
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
 use super::names::{self, Access};
-use super::{conversion, shadow};
+use super::{conversion, margins, shadow};
 use crate::table::query::KeyUnavailable;
 use crate::table::stripe::record_map::{RecordIndex, StateRecord};
 
@@ -84,6 +84,7 @@ pub(super) fn refresh(
 ) {
     shadow::join_trial(key, Some(index));
     conversion::convert_if_needed(key, index, effective);
+    margins::end_if_outdated(key, index, effective.limits());
     if names::update_name(key, index, access) {
         key.record_rewrite(index);
     }

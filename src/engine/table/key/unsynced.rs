@@ -1,7 +1,7 @@
 //! [`UnsyncedGrants`]: which grants a power loss can take.
 //!
-//! **Invariant**: a grant goes unsynced only if the next start would quarantine its limit, or if its
-//! policy names a durability that accepts the loss.
+//! **Invariant**: a grant goes unsynced only if the next start would quarantine each of its limits that
+//! has no margin, or if its policy names a durability that accepts the loss.
 //!
 //! The limits that a key has after the loss do not say how it was counted before. A key with
 //! `10/min` may have got `1000/day` beside it since, from an edit, a new plan or the end of an
@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::RwLock;
-use ratelimit_core::policy::{Durability, Limits, MAX_UNSYNCED_WINDOW_MS, Policy};
+use ratelimit_algorithm::margin;
+use ratelimit_core::policy::{Durability, LimitKind, Limits, MAX_UNSYNCED_WINDOW_MS, Policy};
 use ratelimit_core::types::SlotTime;
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +26,10 @@ const MEMORY_MS: u64 = 2 * MAX_UNSYNCED_WINDOW_MS;
 /// Grants go unsynced for at most this long after the last stored clock stamp, so that a start can
 /// date a loss. Even an idle node stores one every five minutes, unless its disk hangs.
 pub(crate) const MAX_STAMP_AGE_MS: u64 = 6 * 60_000;
+
+/// The longest unsynced time to live in a policy whose only unsynced grants are those within margins.
+/// All of its reservations are synced.
+pub(super) const ONLY_WITHIN_MARGINS: u64 = 0;
 
 const NEVER_MS: u64 = SlotTime::NEVER.as_ms();
 
@@ -87,8 +92,7 @@ impl UnsyncedGrants {
         now: SlotTime,
     ) {
         let unsynced: Vec<_> = policies
-            .filter(|(_, policy)| leaves_grants_unsynced(policy))
-            .map(|(tag, policy)| ((tag, longest_unsynced_ttl_ms(policy)), NEVER_MS))
+            .filter_map(|(tag, policy)| Some(((tag, ttl_to_record_ms(policy)?), NEVER_MS)))
             .collect();
         let mut record = self.record.write();
         record.policies.retain(|_, until_ms| {
@@ -112,18 +116,43 @@ impl UnsyncedGrants {
             return level;
         }
 
-        let can_be_dated = now.as_ms() <= self.allowed_until_ms.load(Ordering::Acquire);
         // Most keys have short limits in the policy file, which saves the lookup. A restart would
         // not quarantine a policy that is not in the record, so even a short override is synced.
         let is_recorded = is_unsynced(policy, query.limits)
             || self
                 .longest_ttl_ms(query.id.policy_tag(), NEVER_MS)
-                .is_some();
-        if can_be_dated && is_recorded {
+                .is_some_and(|ttl_ms| ttl_ms != ONLY_WITHIN_MARGINS);
+        if self.can_date_loss(now) && is_recorded {
             level
         } else {
             Durability::Fsync
         }
+    }
+
+    /// Whether a key may use the margin that its `limits` give it. Its short limits are then unsynced.
+    #[inline]
+    pub(super) fn allows_margin(
+        &self,
+        query: &KeyQuery<'_>,
+        limits: &Limits,
+        now: SlotTime,
+    ) -> bool {
+        if query.is_inline || query.policy.durability.is_some() {
+            return false;
+        }
+        if has_only_quotas(limits) {
+            return true;
+        }
+        let is_recorded = has_short_limit_beside_margin(query.limits)
+            || self
+                .longest_ttl_ms(query.id.policy_tag(), NEVER_MS)
+                .is_some();
+        self.can_date_loss(now) && is_recorded
+    }
+
+    #[inline]
+    fn can_date_loss(&self, now: SlotTime) -> bool {
+        now.as_ms() <= self.allowed_until_ms.load(Ordering::Acquire)
     }
 
     /// If a power loss may have taken grants of `policy` that still count, the longest time to live
@@ -158,11 +187,30 @@ fn is_unsynced(policy: &Policy, limits: &Limits) -> bool {
     limits.is_counted() && policy.durability_for(limits) != Durability::Fsync
 }
 
-/// A policy that counts nothing itself leaves that to its stored overrides, which may be short.
-fn leaves_grants_unsynced(policy: &Policy) -> bool {
+#[inline]
+fn has_only_quotas(limits: &Limits) -> bool {
+    let mut limits = limits.as_slice().iter();
+    limits.all(|limit| limit.kind() == LimitKind::CalendarQuota)
+}
+
+#[inline]
+fn has_short_limit_beside_margin(limits: &Limits) -> bool {
+    margin::permits_for(limits) > 0 && !has_only_quotas(limits)
+}
+
+/// If `policy` leaves the grants of a short limit unsynced, the longest time to live among them.
+fn ttl_to_record_ms(policy: &Policy) -> Option<u64> {
+    if policy.durability.is_some() {
+        return None;
+    }
     let has_unsynced_limits = policy.all_limits().any(|it| is_unsynced(policy, it));
+    // A policy that counts nothing itself leaves that to its stored overrides, which may be short.
     let has_limits = policy.all_limits().any(Limits::is_counted);
-    policy.durability.is_none() && (has_unsynced_limits || !has_limits)
+    if has_unsynced_limits || !has_limits {
+        return Some(longest_unsynced_ttl_ms(policy));
+    }
+    let has_plan = policy.all_limits().any(has_short_limit_beside_margin);
+    has_plan.then_some(ONLY_WITHIN_MARGINS)
 }
 
 fn longest_unsynced_ttl_ms(policy: &Policy) -> u64 {

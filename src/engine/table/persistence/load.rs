@@ -6,7 +6,7 @@ use ratelimit_core::types::{Slot, SlotTime, StateId};
 
 use crate::table::Table;
 use crate::table::codec::manifest::InstalledSlot;
-use crate::table::codec::{CodecError, Row, decode_row};
+use crate::table::codec::{CodecError, Row, decode_row, is_live_at};
 use crate::table::evictor::Evictor;
 use crate::table::stripe::record_map::{StateFlags, StateRecord};
 use crate::table::stripe::{MAX_ROWS_PER_LOCK, Stripe};
@@ -62,7 +62,7 @@ impl LoadedRow {
             return Ok(Self::System(value));
         }
         match decoded.quarantine {
-            Some(quarantine) if quarantine.expires_at() <= now => return Ok(Self::Expired),
+            Some(_) if !is_live_at(row, now) => return Ok(Self::Expired),
             Some(quarantine) => return Ok(Self::Quarantined(quarantine)),
             None => {}
         }

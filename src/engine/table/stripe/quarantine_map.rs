@@ -13,6 +13,8 @@ pub(crate) struct QuarantineMap {
     /// [`StateId::first_in_slot`] stands for every key of the slot, so that a slot's quarantine is
     /// stored and transferred like any other row.
     entries: BTreeMap<StateId, Quarantine>,
+    /// The last power loss of each slot that has had one. Margins need it after the entry is gone.
+    power_losses: BTreeMap<Slot, SlotTime>,
     /// The slot quarantines that the next commit must include.
     uncommitted: BTreeSet<StateId>,
     /// The slot quarantines that the next checkpoint must write.
@@ -38,8 +40,30 @@ impl QuarantineMap {
         self.entries.iter().map(|(&id, &entry)| (id, entry))
     }
 
+    #[inline]
+    pub(crate) fn last_power_loss(&self, slot: Slot) -> Option<SlotTime> {
+        self.power_losses.get(&slot).copied()
+    }
+
+    /// What the slot's row has: its quarantine, or else its last power loss.
+    pub(crate) fn of_slot(&self, slot: Slot) -> Option<Quarantine> {
+        let ended = || self.last_power_loss(slot).map(Quarantine::after_power_loss);
+        self.get(StateId::first_in_slot(slot)).or_else(ended)
+    }
+
+    /// Remembers the power loss of a slot's `quarantine`, and returns it with the slot's last one.
+    fn with_last_power_loss(&mut self, slot: Slot, mut quarantine: Quarantine) -> Quarantine {
+        quarantine.power_lost_at = quarantine.power_lost_at.max(self.last_power_loss(slot));
+        self.power_losses
+            .extend(quarantine.power_lost_at.map(|at| (slot, at)));
+        quarantine
+    }
+
     /// Never shortens an existing quarantine. Returns the resulting one.
-    pub(crate) fn insert(&mut self, id: StateId, quarantine: Quarantine) -> Quarantine {
+    pub(crate) fn insert(&mut self, id: StateId, mut quarantine: Quarantine) -> Quarantine {
+        if id == StateId::first_in_slot(id.slot()) {
+            quarantine = self.with_last_power_loss(id.slot(), quarantine);
+        }
         let entry = self.entries.entry(id).or_insert(quarantine);
         *entry = entry.merge(quarantine);
         *entry
@@ -52,6 +76,7 @@ impl QuarantineMap {
 
     pub(crate) fn remove_slot(&mut self, slot: Slot) {
         self.entries.retain(|id, _| id.slot() != slot);
+        self.power_losses.remove(&slot);
         self.uncommitted.remove(&StateId::first_in_slot(slot));
         self.unsaved.remove(&StateId::first_in_slot(slot));
     }
@@ -68,15 +93,15 @@ impl QuarantineMap {
     ///
     /// Suppose that an operator ends a quarantine, and the next start finds a new loss and stores
     /// a row for it. If the node crashes again, replaying the old end must not lift the new one.
-    /// Nothing lifts a power loss, which ends by itself within a minute.
+    /// Nothing lifts a power loss, whose quarantine ends by itself within a minute.
     pub(crate) fn replace_slot(&mut self, slot: Slot, quarantine: Quarantine) {
         let id = StateId::first_in_slot(slot);
+        let quarantine = self.with_last_power_loss(slot, quarantine);
         let entry = self.entries.entry(id).or_insert(quarantine);
-        let power_lost_at = entry.power_lost_at.max(quarantine.power_lost_at);
         if entry.since <= quarantine.since {
             *entry = quarantine;
         }
-        entry.power_lost_at = power_lost_at;
+        entry.power_lost_at = quarantine.power_lost_at;
         self.unsaved.insert(id);
     }
 
@@ -115,9 +140,14 @@ impl QuarantineMap {
         (*entry != previous).then(|| (id, quarantine_row(id, *entry)))
     }
 
-    /// Encodes the quarantines within `slots` as rows.
+    /// Encodes the quarantines and the power losses within `slots` as rows.
     pub(crate) fn rows(&self, slots: &SlotSet) -> Vec<Row> {
+        let ended = self.power_losses.iter().filter_map(|(&slot, &at)| {
+            let id = StateId::first_in_slot(slot);
+            (!self.contains(id)).then_some((id, Quarantine::after_power_loss(at)))
+        });
         self.iter()
+            .chain(ended)
             .filter(|(id, _)| slots.contains(id.slot()))
             .map(|(id, quarantine)| (id, quarantine_row(id, quarantine)))
             .collect()

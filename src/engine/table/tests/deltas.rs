@@ -1,5 +1,5 @@
-//! A key with an override commits its grants as deltas. Every copy must still end up with both the
-//! override and the counts.
+//! A key with an override or a margin commits its grants as deltas. Every copy must still end up with
+//! both those and the counts.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::harness::{
     SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, slot_set, start_of, state_id,
 };
 use crate::table::codec::commit_record::{self, EntryKind};
-use crate::table::codec::quarantine_row;
+use crate::table::codec::{decode_row, quarantine_row};
 use crate::table::{
     GroupOutcome, KeyUnavailable, KeyUpdate, LayerChange, NoVerdict, ReplicaApplier,
     ReservationRequest, Tenure, key,
@@ -175,6 +175,27 @@ fn a_grant_that_outlasts_the_override_commits_the_whole_state() {
     assert_eq!(commit_grant(&mut node), EntryKind::ExtendedDelta);
     node.now = ms(9500);
     assert_eq!(commit_grant(&mut node), EntryKind::Full);
+}
+
+#[test]
+fn a_plan_commits_deltas_and_its_whole_state_twice_a_minute() {
+    let plan = limits("100/s burst 200, 6000/min, 1000000/calendar-month");
+    let mut owner = TestNode::standalone(plan, capacity(100));
+    owner.enable_margins();
+    let replica = replica_of(&owner, owner.table.slots().position(SLOT));
+    let mut whole_states = 0;
+    for _ in 0..120 {
+        owner.now = owner.now.plus_ms(500);
+        whole_states += u32::from(commit_grant(&mut owner) != EntryKind::ExtendedDelta);
+    }
+    assert_eq!(whole_states, 2);
+
+    let mut successor = fail_over(&owner, replica);
+    successor.limits = owner.limits.clone();
+    assert_eq!(read(&mut successor).1, [1, 120, 120]);
+    let (rows, _) = successor.snapshot(SLOT);
+    let (id, row) = &rows[0];
+    assert_eq!(decode_row(*id, row).unwrap().key.margin(), 1000);
 }
 
 #[test]

@@ -5,10 +5,11 @@ use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
 use proptest::prelude::*;
+use ratelimit_algorithm::margin::SyncStatus;
 use ratelimit_algorithm::{WallClock, WallTime};
 use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer, Policy};
 use ratelimit_core::types::{
-    Epoch, GrantedPermits, NodeId, Position, Slot, SlotSet, SlotTime, StateId,
+    ClusterVersion, Epoch, GrantedPermits, NodeId, Position, Slot, SlotSet, SlotTime, StateId,
 };
 
 use crate::table::codec::manifest::{InstalledSlot, SlotManifest};
@@ -17,8 +18,9 @@ use crate::table::persistence::staging::StagedSnapshot;
 use crate::table::persistence::{apply, checkpoint, load};
 use crate::table::{
     CheckOutcome, CheckpointCursor, FuzzySnapshot, KeyQuery, KeyUnavailable, KeyUpdate,
-    LayerChange, LockedKey, NoVerdict, PreparedSlot, ReloadOutcome, ReservationRequest, RowStore,
-    StampedVerdict, Table, TableCapacity, Tenure, UpdateError, WaiterQuery, key,
+    LayerChange, LockedKey, NoVerdict, NodeVersions, PreparedSlot, ReloadOutcome,
+    ReservationRequest, RowStore, StampedVerdict, SyncedCommits, Table, TableCapacity, Tenure,
+    UpdateError, WaiterQuery, key,
 };
 
 pub(super) const OWNER: NodeId = NodeId(1);
@@ -227,6 +229,24 @@ impl TestNode {
             self.table.slots().load_without_manifest(slot);
             self.table.slots().serve_standalone(slot, epoch, Tenure(0));
         }
+    }
+
+    /// Lets keys have margins, for which every commit counts as synced.
+    pub(super) fn enable_margins(&self) {
+        #[derive(Debug)]
+        struct AlwaysSynced;
+
+        impl SyncedCommits for AlwaysSynced {
+            fn status(&self, _: Slot, _: u64) -> SyncStatus {
+                SyncStatus::Synced
+            }
+        }
+
+        let newest = ClusterVersion::NEWEST;
+        let versions = Arc::new(NodeVersions::new(newest, newest, newest));
+        self.table.set_versions(&versions);
+        self.table.set_synced_commits(Box::new(AlwaysSynced));
+        self.table.unsynced().on_clock_stamp(self.now);
     }
 
     pub(super) fn set_wall_time(&self, unix_ms: Option<u64>) {

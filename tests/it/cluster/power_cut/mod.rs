@@ -3,6 +3,7 @@
 
 mod in_sync;
 mod losses;
+mod margins;
 
 use std::time::Duration;
 
@@ -20,6 +21,8 @@ use crate::support::{Cluster, History, Load, Storage, Workload};
 const POLICIES: &str = "\
 [policy.quota]
 limit = \"1000/calendar-year\"
+[policy.plan]
+limits = [\"100000/s\", \"1000000/calendar-year\"]
 [policy.window]
 limit = \"1000/day\"
 [policy.minute]
