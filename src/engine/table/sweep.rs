@@ -56,6 +56,7 @@ impl Sweep {
         loop {
             self.cursor.step(table.stripes(), now, |stripe, hashes| {
                 let mut expired = Vec::<StateId>::new();
+                let mut marked = Vec::<StateId>::new();
                 for record in stripe.records().range(hashes) {
                     visited += 1;
                     if let Some(ms) = stripe.layer_ended_ms_ago(record) {
@@ -63,7 +64,13 @@ impl Sweep {
                     }
                     if evictor.can_drop(stripe, record) {
                         expired.push(record.id);
+                    } else if stripe.has_only_expired_marker(record.id) {
+                        marked.push(record.id);
                     }
+                }
+                // A reset or a change of windows leaves a marker, which is larger than most states.
+                for id in marked {
+                    stripe.take_reservations(id);
                 }
                 for id in expired {
                     stripe.remove(id);

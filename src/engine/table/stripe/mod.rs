@@ -592,6 +592,13 @@ impl Stripe {
         self.expires_at(record) <= self.slot_time(record.id.slot())
     }
 
+    /// Whether the key's entry among the reservations has nothing but a marker that has expired.
+    pub(super) fn has_only_expired_marker(&self, id: StateId) -> bool {
+        self.reservations.get(&id).is_some_and(|it| {
+            it.entries().next().is_none() && it.expires_at() <= self.slot_time(id.slot())
+        })
+    }
+
     /// How long ago one of the key's blocks or temporary overrides has last ended, if any has.
     pub(super) fn layer_ended_ms_ago(&self, record: &StateRecord) -> Option<u64> {
         if !record.state.has_layers() {
@@ -686,7 +693,7 @@ impl Stripe {
         self.memory.track_map(self.index, &mut self.records, change)
     }
 
-    fn take_reservations(&mut self, id: StateId) -> Reservations {
+    pub(super) fn take_reservations(&mut self, id: StateId) -> Reservations {
         let reservations = self.reservations.remove(&id).unwrap_or_default();
         self.memory.track_heap(reservations.heap_bytes(), 0);
         reservations

@@ -681,3 +681,20 @@ fn a_hand_off_carries_extended_states_from_memory_and_from_the_store() {
         assert_eq!(get(&mut new), get(&mut old));
     }
 }
+
+#[test]
+fn a_key_in_use_is_as_small_as_before_once_its_old_windows_have_expired() {
+    let bytes_after = |windows: &[&str]| {
+        let mut node = TestNode::standalone(limits("900/min"), capacity(100));
+        let unchanged = std::iter::repeat_n(&"900/min", 10);
+        for text in windows.iter().chain(unchanged) {
+            node.limits = limits(text);
+            node.now = node.now.plus_ms(MINUTE / 2);
+            assert!(is_granted(node.check(KEY, 1)));
+            node.commit();
+        }
+        node.sweep_and_evict();
+        node.table.counters().bytes
+    };
+    assert_eq!(bytes_after(&["900/50s", "900/2min"]), bytes_after(&[]));
+}
