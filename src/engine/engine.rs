@@ -214,7 +214,7 @@ impl Engine {
         let start = decisions.len();
         let deferred = if snapshot.has_tolerance() && mode == CheckMode::Consume {
             let from_memory = |index: usize, check: &ResolvedCheck<'_>| {
-                self.escrow.grant(&requests[index], check)
+                self.escrow.answer(&requests[index], check)
             };
             self.checker
                 .decide_rest(&checks, from_memory, &context, decisions)

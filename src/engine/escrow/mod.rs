@@ -43,7 +43,7 @@ use crate::response::{CheckMode, PendingDecision};
 use crate::state::state_store::StateStore;
 use crate::state::version_gate::VersionGate;
 use crate::storage::store::{StoreError, StoreOp};
-use crate::table::key::{self, CopyGrant};
+use crate::table::key::{self, CopyAnswer, CopyGrant};
 use crate::telemetry::metrics::MemoryMiss;
 
 /// The longest that a grant waits to be reported. At a light load, the commits of the reports are most
@@ -138,9 +138,9 @@ impl Escrow {
         result
     }
 
-    /// Grants a check from memory, or else counts nothing and returns `None`.
+    /// Answers a check from memory, or else counts nothing and returns `None`.
     #[inline]
-    pub(crate) fn grant(
+    pub(crate) fn answer(
         &self,
         request: &CheckRequest<'_>,
         check: &ResolvedCheck<'_>,
@@ -153,8 +153,15 @@ impl Escrow {
         }
         let mut ledger = self.ledger.lock([check.query.id].into_iter());
         let now = self.states.now();
-        let grant = self.decide(&mut ledger, check, now)?;
-        Some(Self::count(&mut ledger, request, check, grant, now))
+        Some(match self.decide(&mut ledger, check, now)? {
+            CopyAnswer::Grant(grant) => Self::count(&mut ledger, request, check, grant, now),
+            CopyAnswer::Denial(denial) => {
+                let slot = check.query.id.slot();
+                self.states.table().count_denial(slot);
+                simulation::observe(&"denial from memory");
+                from_verdict(check, CheckMode::Consume, denial)
+            }
+        })
     }
 
     /// Grants all checks of an atomic check from memory, or none.
@@ -174,7 +181,14 @@ impl Escrow {
         let now = self.states.now();
         let mut grants = SmallVec::<_, 4>::new();
         for check in checks {
-            grants.push(self.decide(&mut ledger, check, now)?);
+            let CopyAnswer::Grant(grant) = self.decide(&mut ledger, check, now)? else {
+                check
+                    .policy
+                    .counters
+                    .record_memory_miss(MemoryMiss::NearLimit);
+                return None;
+            };
+            grants.push(grant);
         }
         let parts = requests.iter().zip(checks).zip(grants);
         let count =
@@ -188,7 +202,7 @@ impl Escrow {
         ledger: &mut LockedLedger<'_>,
         check: &ResolvedCheck<'_>,
         now: SlotTime,
-    ) -> Option<CopyGrant> {
+    ) -> Option<CopyAnswer> {
         let terms = check.policy.terms?;
         self.apply_rules(ledger, check, terms, now)
             .inspect_err(|&miss| check.policy.counters.record_memory_miss(miss))
@@ -202,7 +216,7 @@ impl Escrow {
         check: &ResolvedCheck<'_>,
         terms: Terms,
         now: SlotTime,
-    ) -> Result<CopyGrant, MemoryMiss> {
+    ) -> Result<CopyAnswer, MemoryMiss> {
         let query = &check.query;
         let slot = query.id.slot();
         let confirmed = self.confirmed.load();
@@ -220,11 +234,14 @@ impl Escrow {
         let mut missing_permits = 0;
         let copy = self.states.table().lock_copy(now, query);
         let copy = copy.ok_or(MemoryMiss::UnknownUsage)?;
-        let grant = key::check_copy(&copy, |position| {
+        let answer = key::check_copy(&copy, |position| {
             missing_permits = ledger.missing_permits(query.id, position, now);
             missing_permits
         })?;
         drop(copy);
+        let CopyAnswer::Grant(grant) = answer else {
+            return Ok(answer);
+        };
 
         let allowance = allowance(terms.tolerance, &grant);
         if needs_early_report(&grant, missing_permits, allowance) {
@@ -239,7 +256,7 @@ impl Escrow {
         let windows = key::hash_of_windows(query.id, &grant.limits);
         let has_room = ledger.accepts(check.policy.hash, query.id, windows, now);
         require(has_room, MemoryMiss::Unreported)?;
-        Ok(grant)
+        Ok(CopyAnswer::Grant(grant))
     }
 
     fn count(

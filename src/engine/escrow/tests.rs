@@ -337,10 +337,16 @@ fn a_check_that_is_not_answered_from_memory_counts_under_its_reason() {
     let api = |key, cost| CheckRequest::named("api", key, cost);
     assert!(misses(&engine, refundable("exact")).is_empty());
     assert!(misses(&engine, api("busy", 2)).is_empty());
+    let nearly_all = CheckRequest {
+        needs_receipt: true,
+        ..api("last", 13)
+    };
+    assert!(decide(&engine, nearly_all).unwrap().allowed);
+    assert!(misses(&engine, api("last", 1)).is_empty());
 
     for (request, expected) in [
         (refundable("api"), MemoryMiss::NeedsReceipt),
-        (api("spent", 1), MemoryMiss::NearLimit),
+        (api("last", 1), MemoryMiss::NearLimit),
         (api("busy", 1), MemoryMiss::AllowanceUsed),
         (api("large", 3), MemoryMiss::Cost),
         (api("quota", 1), MemoryMiss::LimitType),
@@ -351,6 +357,8 @@ fn a_check_that_is_not_answered_from_memory_counts_under_its_reason() {
     ] {
         assert_eq!(misses(&engine, request), [expected]);
     }
+    assert!(misses(&engine, api("spent", 1)).is_empty());
+    assert_eq!(engine.table().counters().denials, 1);
 }
 
 fn obstacle(engine: &Engine) -> Option<ToleranceObstacle> {

@@ -244,7 +244,8 @@ async fn sending_or_receiving_all_clocks_locks_each_stripe_once() {
     let sending = visits::count(|| clocks = slots.clocks(&served, node.engine.now()));
     assert_eq!((clocks.len(), sending.locks), (4096, 256));
 
-    let receiving =
-        visits::count(|| slots.advance_replica_clocks(node.engine.info().node, &clocks));
+    let receiving = visits::count(|| {
+        slots.advance_replica_clocks(node.engine.info().node, &clocks, node.engine.now());
+    });
     assert_eq!(receiving.locks, 256);
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ratelimit_algorithm::{WallClock, WallTime};
 use ratelimit_core::policy::Policy;
-use ratelimit_core::types::{AtomicSlotSet, ClusterVersion, NodeId, SlotTime, StateId};
+use ratelimit_core::types::{AtomicSlotSet, ClusterVersion, NodeId, Slot, SlotTime, StateId};
 
 use super::commit::CommitSequencer;
 use super::evictor::{Evictor, TableCapacity};
@@ -276,6 +276,11 @@ impl Table {
         let mut key = key.ok_or(KeyUnavailable::NotServed)?;
         key::charge_margin(&mut key);
         Ok(key)
+    }
+
+    /// Adds a denial by [`key::check_copy`] to the table's counters.
+    pub(crate) fn count_denial(&self, slot: Slot) {
+        self.stripes.lock(slot).count_decision(false);
     }
 
     /// Locks a key for [`key::check_copy`], if its slot is served or followed.

@@ -249,7 +249,7 @@ impl<'a> Slots<'a> {
 
     /// Advances slots to the [clocks](Self::clocks) that `owner` has reported, if they are following
     /// those epochs. Locks each stripe once if the slots are in order.
-    pub fn advance_replica_clocks(self, owner: NodeId, clocks: &[SlotClock]) {
+    pub fn advance_replica_clocks(self, owner: NodeId, clocks: &[SlotClock], now: SlotTime) {
         for in_stripe in clocks.chunk_by(|a, b| stripe_of(a.slot) == stripe_of(b.slot)) {
             let mut stripe = self.stripes.lock(in_stripe[0].slot);
             let slots = stripe.slots_mut();
@@ -258,7 +258,7 @@ impl<'a> Slots<'a> {
                     counter: clock.epoch_counter,
                     node: owner,
                 };
-                slots.advance_replica_clock(clock.slot, epoch, clock.time);
+                slots.on_owner_clock(clock.slot, epoch, clock.time, now);
             }
         }
     }
@@ -270,7 +270,7 @@ impl<'a> Slots<'a> {
             epoch_counter: epoch.counter,
             time,
         };
-        self.advance_replica_clocks(epoch.node, &[clock]);
+        self.advance_replica_clocks(epoch.node, &[clock], SlotTime::ZERO);
     }
 
     /// Prepares to move a replica to a new `epoch` without a snapshot (rule R2).

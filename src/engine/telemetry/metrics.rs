@@ -48,7 +48,7 @@ pub enum MemoryMiss {
     CutOff,
     /// The copy cannot tell the key's usage.
     UnknownUsage,
-    /// The copy has no room for the cost, or the key is paused.
+    /// The copy has no room for the cost beside the missing permits, or the key is paused.
     NearLimit,
     AllowanceUsed,
     /// The ledger has no room for the key.

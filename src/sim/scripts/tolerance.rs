@@ -145,6 +145,7 @@ fn no_faults(world: &mut World) {
     expect("grants from memory", tally.from_memory, 3 * ALLOWANCE);
 
     world.run_for(WAIT);
+    let denials_before = recorder::count_of("point denial from memory");
     let steady = with_callers(world, &world.machines(), async |callers| {
         let mut total = Tally::default();
         for caller in callers.iter().cycle().take(30) {
@@ -157,6 +158,19 @@ fn no_faults(world: &mut World) {
     let usable = POLICY.limit - 3 * ALLOWANCE;
     expect("steady grants", steady.granted, usable);
     expect("steady grants from memory", steady.from_memory, usable);
+    let denials = recorder::count_of("point denial from memory") - denials_before;
+    expect("steady denials from memory", denials, 30 - usable);
+
+    // A copy's clock is behind the owner's.
+    let retried = with_callers(world, &world.machines()[..1], async |callers| {
+        let retry = async |key: String| {
+            callers[0].wait_for_room(&key).await;
+            callers[0].check(&[key], 1).await
+        };
+        let tallies = join_all(keys().into_iter().map(retry)).await;
+        tallies.into_iter().fold(Tally::default(), add)
+    });
+    expect("grants after the retry time", retried.granted, 1);
 }
 
 fn cut_off_replica(world: &mut World, victim: MachineId) {

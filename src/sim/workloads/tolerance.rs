@@ -114,6 +114,12 @@ impl PinnedCaller {
         drop(self.client.peek(self.policy.name, "other").await);
     }
 
+    /// Returns once the owner of `key` has room for another permit.
+    pub(crate) async fn wait_for_room(&self, key: &str) {
+        let peeked = self.client.peek(self.policy.name, key).await;
+        tokio::time::sleep(peeked.expect("nothing has failed").retry_after).await;
+    }
+
     /// Sends `count` checks for each of `keys`, in one batch.
     pub(crate) async fn check(&self, keys: &[String], count: u64) -> Tally {
         let repeated = || keys.iter().flat_map(|key| (0..count).map(move |_| key));

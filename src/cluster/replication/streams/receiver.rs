@@ -353,11 +353,19 @@ impl FrameInput {
                 }
                 OwnerFrame::Clocks { slots } => {
                     self.clocks.replace(slots);
-                    local_slots.advance_replica_clocks(inbound.owner(), self.clocks.as_slice());
+                    local_slots.advance_replica_clocks(
+                        inbound.owner(),
+                        self.clocks.as_slice(),
+                        engine.now(),
+                    );
                 }
                 OwnerFrame::ClocksAdvanced { ms } => {
                     self.clocks.advance(ms);
-                    local_slots.advance_replica_clocks(inbound.owner(), self.clocks.as_slice());
+                    local_slots.advance_replica_clocks(
+                        inbound.owner(),
+                        self.clocks.as_slice(),
+                        engine.now(),
+                    );
                 }
                 OwnerFrame::Behind { slots } => {
                     // If this stream was replaced, the new one may have caught up already.

@@ -1,7 +1,7 @@
 //! Checks that are decided by this node's copy of a key, however old that is.
 
-use ratelimit_algorithm::Verdict;
 use ratelimit_algorithm::window::WindowSpec;
+use ratelimit_algorithm::{KeyState, LimitContext, Verdict};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::types::{Position, StateId};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -9,9 +9,21 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
 use super::quarantine::QuarantineLeft;
-use super::{conversion, outcomes};
+use super::{checks, conversion, outcomes};
 use crate::table::query::StampedVerdict;
 use crate::telemetry::metrics::MemoryMiss;
+
+/// What a copy says about a check.
+#[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost each grant an allocation"
+)]
+pub(crate) enum CopyAnswer {
+    Grant(CopyGrant),
+    /// The copy has no room for the cost, even without the permits that it may lack.
+    Denial(StampedVerdict),
+}
 
 /// A grant that the copy has room for.
 #[derive(Debug)]
@@ -20,14 +32,15 @@ pub(crate) struct CopyGrant {
     pub(crate) limits: Limits,
 }
 
-/// Returns the grant of the query's cost, if that fits beside the permits that are `missing` from a
-/// copy at the given position. Changes nothing.
+/// Grants the query's cost if that fits beside the permits that are `missing` from a copy at the given
+/// position, and denies it if the copy alone has no room. Changes no counts.
 ///
-/// Fails for whatever only the key's owner can decide, which includes every denial.
+/// Fails for whatever only the key's owner can decide. That includes the cases in between, because the
+/// copy may already have some of the missing permits.
 pub(crate) fn check_copy(
     key: &LockedKey<'_>,
     missing: impl FnOnce(Position) -> u64,
-) -> Result<CopyGrant, MemoryMiss> {
+) -> Result<CopyAnswer, MemoryMiss> {
     // A key that may have been evicted is not known to be empty.
     let found = key.find().map_err(|_| MemoryMiss::UnknownUsage)?;
     let query = key.query;
@@ -54,13 +67,34 @@ pub(crate) fn check_copy(
     let state = conversion::converted_state(key, found, &effective);
     let peeked = state.peek(limits, permits, effective.context);
     let Some(peeked) = peeked.ok().filter(|peeked| peeked.granted) else {
-        return Err(MemoryMiss::NearLimit);
+        let denial = deny_from_copy(key, &state, &effective);
+        return denial.map(CopyAnswer::Denial).ok_or(MemoryMiss::NearLimit);
     };
     let verdict = as_if_counted(peeked, permits);
-    Ok(CopyGrant {
+    Ok(CopyAnswer::Grant(CopyGrant {
         decided: outcomes::decided(key, verdict, limits, None),
         limits: limits.clone(),
-    })
+    }))
+}
+
+/// The denial of the query's cost, if `state` alone has no room for it.
+///
+/// A copy's own time stands still between the owner's reports. By that, a spent key would be denied for up
+/// to 250 ms too long, which under `1000/s` costs it a fifth of its limit.
+fn deny_from_copy(
+    key: &LockedKey<'_>,
+    state: &KeyState,
+    effective: &EffectiveLimits<'_>,
+) -> Option<StampedVerdict> {
+    let limits = effective.limits();
+    let context = LimitContext {
+        now: key.estimated_time()?,
+        ..effective.context
+    };
+    let verdict = state.peek(limits, key.query.cost, context).ok();
+    let denial = verdict.filter(|it| !it.granted)?;
+    let denial = checks::allow_for_settlements(key, denial, state, limits, context);
+    Some(outcomes::decided(key, denial, limits, None))
 }
 
 /// The verdict of a peek, once `permits` have been counted now.

@@ -202,6 +202,12 @@ impl<'a> LockedKey<'a> {
             .ttl_at_risk_ms(tag, self.query.policy, self.node_now)
     }
 
+    /// The time of the key's slot at its owner, as far as this node can tell. It may be ahead.
+    pub(super) fn estimated_time(&self) -> Option<SlotTime> {
+        let slot = self.query.id.slot();
+        self.stripe.slots().estimated_time(slot, self.node_now)
+    }
+
     /// Whether the key may use the margin that its `limits` give it.
     #[inline]
     pub(super) fn may_have_margin(&self, limits: &Limits) -> bool {

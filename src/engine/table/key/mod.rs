@@ -50,7 +50,7 @@ pub(crate) use adjustments::refund_with_current_tag;
 pub(crate) use adjustments::{charge, count_report, set_usage, update};
 pub(crate) use blocks::known_block;
 pub(crate) use checks::{check, check_prefetched, peek};
-pub(crate) use copies::{CopyGrant, check_copy, hash_of_windows};
+pub(crate) use copies::{CopyAnswer, CopyGrant, check_copy, hash_of_windows};
 pub(crate) use leases::lease;
 pub(crate) use locked::{LockedKey, SyncedCommits};
 pub(super) use locked::{NodeFacts, SlotRole};

@@ -135,6 +135,8 @@ struct ColdState {
     replay_after: Position,
     /// When the last evicted state expires. Until then, a miss must consult the store.
     evicted_until: SlotTime,
+    /// The time that the slot's owner has last reported, and the node's clock when that arrived.
+    owner_clock: Option<(SlotTime, SlotTime)>,
 }
 
 impl SlotStates {
@@ -381,11 +383,37 @@ impl SlotStates {
     }
 
     /// Advances the clock to the owner's `time`, if the slot is following `epoch`.
-    pub(crate) fn advance_replica_clock(&mut self, slot: Slot, epoch: Epoch, time: SlotTime) {
+    fn advance_replica_clock(&mut self, slot: Slot, epoch: Epoch, time: SlotTime) {
         if self.is_followed(slot) && self.position(slot).epoch == epoch {
             let floor = self.raise_floor(slot, time);
             self.published.set_replica_time(slot, floor);
         }
+    }
+
+    /// Advances the clock to a `time` that the owner of `epoch` has reported, and that has arrived when
+    /// the node's clock shows `node_now`.
+    pub(crate) fn on_owner_clock(
+        &mut self,
+        slot: Slot,
+        epoch: Epoch,
+        time: SlotTime,
+        node_now: SlotTime,
+    ) {
+        self.advance_replica_clock(slot, epoch, time);
+        if self.is_followed(slot) && self.position(slot).epoch == epoch {
+            self.cold[index(slot)].owner_clock = Some((time, node_now));
+        }
+    }
+
+    /// What the owner's clock probably shows. Unlike a followed slot's own time, it runs on between the
+    /// owner's reports, and so may be ahead.
+    pub(crate) fn estimated_time(&self, slot: Slot, node_now: SlotTime) -> Option<SlotTime> {
+        let certain = self.time(slot, node_now);
+        if self.is_served(slot) {
+            return Some(certain);
+        }
+        let (reported, arrived_at) = self.cold[index(slot)].owner_clock?;
+        Some(certain.max(reported.plus_ms(node_now.ms_since(arrived_at))))
     }
 
     // Eviction
