@@ -45,7 +45,8 @@ const KEYS_PER_POLICY: u32 = 6;
 const QUOTA: u64 = 3000;
 const WINDOW_LIMIT: u64 = 5;
 
-const BLACKOUTS: u32 = 5;
+const BLACKOUTS: u32 = 6;
+const MAX_DISK_LATENCY: Millis = 30;
 
 /// Longer than any quarantine after a power loss, so that the nodes drop it.
 const LONG_IDLE: Millis = 65 * SECOND;
@@ -81,7 +82,7 @@ pub(crate) fn run(replicas: u8) {
         options.storage.checkpoint_interval = Duration::from_secs(1);
     });
     world.history().record_replicas(replicas, false);
-    world.environment().max_disk_latency.set(30);
+    world.environment().max_disk_latency.set(MAX_DISK_LATENCY);
 
     blackout_after_midnight(&mut world);
     blackout_under_a_window(&mut world);
@@ -142,9 +143,13 @@ fn blackout_under_load(world: &mut World) {
     }
     let charged_before = usages(world);
 
+    // With the slower disks, the power often fails before the new margins are synced.
+    let max_latency = choose(&[MAX_DISK_LATENCY, SECOND]);
+    world.environment().max_disk_latency.set(max_latency);
     let is_running = start_load(world, &ledger, 10);
     world.run_for(random_range(30..400));
     is_running.set(false);
+    world.environment().max_disk_latency.set(MAX_DISK_LATENCY);
     cut_power(world);
     if random_bool(0.2) {
         world.run_for(LONG_IDLE);

@@ -278,22 +278,12 @@ fn flapping_replica(world: &mut World, victim: MachineId) {
         check_at(world, victim, watched);
         world.run_for(SECOND);
 
-        disconnect(world, victim, &others);
-        for batch in flap.chunks(1000) {
-            let connect = PinnedCaller::prepare(world, victim, LONG_POLICY);
-            let batch = batch.to_vec();
-            world.spawn(async move {
-                connect().check(&batch, 1).await;
-            });
-        }
-        world.run_for(5 * SECOND);
-        reconnect(world, victim, &others);
-        world.settle();
+        check_while_cut_off(world, victim, LONG_POLICY, flap);
         world.run_for(10 * SECOND);
     }
 
-    let tally = check_at(world, victim, watched);
-    expect("grants under another policy", tally.from_memory, 1);
+    let from_memory = check_while_cut_off(world, victim, POLICY, watched);
+    expect("grants under another policy", from_memory, 1);
 
     // The ledger has forgotten these keys, but their permits are still missing.
     let forgotten = watched.to_vec();
@@ -303,6 +293,30 @@ fn flapping_replica(world: &mut World, victim: MachineId) {
         &world.machines(),
         async move |callers| send_burst_for(&forgotten, callers).await,
     );
+}
+
+/// Returns how many of the checks `victim` has granted from its own memory.
+fn check_while_cut_off(
+    world: &mut World,
+    victim: MachineId,
+    policy: PolicySpec,
+    keys: &[String],
+) -> u64 {
+    let others = others(world, victim);
+    let before = recorder::count_of("point answer from memory");
+    disconnect(world, victim, &others);
+    for batch in keys.chunks(1000) {
+        let connect = PinnedCaller::prepare(world, victim, policy);
+        let batch = batch.to_vec();
+        world.spawn(async move {
+            connect().check(&batch, 1).await;
+        });
+    }
+    world.run_for(5 * SECOND);
+    let from_memory = recorder::count_of("point answer from memory") - before;
+    reconnect(world, victim, &others);
+    world.settle();
+    from_memory
 }
 
 /// Sends one check for each of `keys`.
