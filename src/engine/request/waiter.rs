@@ -214,7 +214,15 @@ impl<'a> Waiter<'a> {
                 .waiters
                 .tentative_grants()
                 .contains(key, mono_now()),
+            is_tentative: self.is_tentative(),
         })
+    }
+
+    const fn is_tentative(&self) -> bool {
+        matches!(
+            self.context.kind,
+            WaiterKind::Atomic | WaiterKind::WillRetry
+        )
     }
 
     /// Returns how much longer it may wait.
@@ -236,7 +244,7 @@ impl<'a> Waiter<'a> {
         let is_granted = matches!(&pending.decision, Ok(decision) if decision.allowed);
         let is_denied = matches!(&pending.decision, Ok(decision) if !decision.allowed);
         let kind = self.context.kind;
-        if is_granted && matches!(kind, WaiterKind::Atomic | WaiterKind::WillRetry) {
+        if is_granted && self.is_tentative() {
             self.commands
                 .waiters
                 .tentative_grants()

@@ -154,6 +154,8 @@ pub(crate) struct WaiterQuery {
     pub(crate) left_ms: u64,
     /// Whether a recent grant of the key may be about to be rolled back.
     pub(crate) has_tentative_grant: bool,
+    /// Whether its own grant is rolled back if another key of its call refuses.
+    pub(crate) is_tentative: bool,
 }
 
 impl WaiterQuery {

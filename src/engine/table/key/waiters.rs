@@ -41,7 +41,7 @@ pub(crate) fn take_turn(
         // A grant from the millisecond of a reset cannot be refunded, because it may have come
         // before the reset. A reset wakes the head at once, and an atomic check may yet roll it back.
         let open = key.stripe.reservations(key.query.id);
-        if open.was_reset_after(key.now, key.now) && waiter.can_wait(1) {
+        if waiter.is_tentative && open.was_reset_after(key.now, key.now) && waiter.can_wait(1) {
             return Err(NoVerdict::NotYet { retry_ms: 1 });
         }
     }

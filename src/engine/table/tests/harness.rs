@@ -450,6 +450,7 @@ impl TestNode {
             cost_ahead: None,
             left_ms: 3_600_000,
             has_tentative_grant: false,
+            is_tentative: true,
         };
         self.with_retries(key, cost, |table, now, query| {
             table
