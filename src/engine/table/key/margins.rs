@@ -1,5 +1,4 @@
-//! Acknowledging a quota's grant before it is synced, within the key's
-//! [margin](ratelimit_algorithm::margin).
+//! Acknowledging a quota's grant before it is synced, within the key's [margin].
 
 use ratelimit_algorithm::KeyState;
 use ratelimit_algorithm::margin::{self, CountedGrant, Coverage};
