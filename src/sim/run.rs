@@ -197,6 +197,7 @@ impl Plan {
             _ => SLOT_COUNT,
         };
         Slot::set_count(self.slots.unwrap_or(default_slots));
+        crate::hardware::crypto::install();
 
         // Tokio would catch the panic of a task, and the run would go on without it.
         std::panic::set_hook(Box::new(|panic| recorder::violation("assertion", panic)));

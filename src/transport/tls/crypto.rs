@@ -16,6 +16,11 @@ compile_error!(
 /// The crypto provider for all TLS configurations.
 #[cfg(feature = "rustls-aws-lc-rs")]
 pub(super) fn provider() -> Arc<CryptoProvider> {
+    // The simulator installs one without real randomness.
+    #[cfg(feature = "test-util")]
+    if let Some(installed) = CryptoProvider::get_default() {
+        return Arc::clone(installed);
+    }
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
