@@ -350,7 +350,8 @@ fn used_and_charged(engine: &Engine) -> (u64, u64) {
 
 #[tokio::test]
 async fn only_a_large_quota_beside_short_limits_is_granted_before_its_sync() {
-    let (old, new) = (ClusterVersion::V2, ClusterVersion::NEWEST);
+    let old = ClusterVersion::V2;
+    let new = ClusterVersion::NEWEST;
     let with_fsync = format!("{QUOTA}\ndurability = 'fsync'");
     let cases = [
         (new, QUOTA, Durability::Process),

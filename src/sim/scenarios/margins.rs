@@ -263,7 +263,8 @@ fn start_load(world: &World, ledger: &Ledger, max_pause: Millis) -> Rc<Cell<bool
         let client = builder.connect_lazy().expect("the options are valid");
         while keeps_running.get() {
             for key in keys().filter(|_| random_bool(0.7)) {
-                let (client, ledger) = (client.clone(), Rc::clone(&ledger));
+                let client = client.clone();
+                let ledger = Rc::clone(&ledger);
                 let cost = choose(&[1, 1, 1, 2, 4]);
                 spawn_local(async move { check(&client, &ledger, &key, cost).await });
             }

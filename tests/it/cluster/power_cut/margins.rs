@@ -26,7 +26,7 @@ const BUSY_KEYS: Workload = Workload {
 async fn assert_margins_cover_the_lost_grants(nodes: usize) {
     let mut rack = Rack::with_nodes("assert_margins_cover_the_lost_grants", nodes).await;
     let nodes = rack.cluster.running();
-    let mut used_before = BTreeMap::<String, (u64, u64)>::new();
+    let mut earlier_usage = BTreeMap::new();
     let mut lost = 0;
     for cut in 1..=MAX_CUTS {
         let load = Load::start(&rack.client().await, &BUSY_KEYS, rack.random.random());
@@ -40,9 +40,9 @@ async fn assert_margins_cover_the_lost_grants(nodes: usize) {
         for ((policy, key), grants) in &history.granted {
             let report = until_available(async || client.usage(policy, key).await).await;
             let quota = report.limits[1];
-            let now = (quota.used, quota.margin_charged);
-            let before = used_before.insert(key.clone(), now).unwrap_or_default();
-            let (counted, charged) = (now.0 - before.0, now.1 - before.1);
+            let earlier = earlier_usage.insert(key.clone(), quota);
+            let counted = quota.used - earlier.map_or(0, |it| it.used);
+            let charged = quota.margin_charged - earlier.map_or(0, |it| it.margin_charged);
             let granted: u64 = grants.iter().map(|grant| grant.cost).sum();
             assert!(
                 counted >= granted,
